@@ -32,9 +32,15 @@ impl Client {
         // the same provider, and installing it a second time changes nothing, so the error is
         // ignored.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let http = reqwest::Client::builder()
+        let mut http = reqwest::Client::builder()
             .timeout(config.timeout)
-            .redirect(reqwest::redirect::Policy::none())
+            .redirect(reqwest::redirect::Policy::none());
+        // A proxy from HTTP_PROXY cannot reach a gateway on this machine.
+        let url = base_url(&config.url)?;
+        if matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]")) {
+            http = http.no_proxy();
+        }
+        let http = http
             .build()
             .map_err(|error| StartError::setting(URL_SETTING, error))?;
         let client = Self {
@@ -42,7 +48,6 @@ impl Client {
             url: config.url.clone(),
             api_key: config.api_key.clone(),
         };
-        client.base_url()?;
         client.api_key()?;
         Ok(client)
     }
@@ -50,10 +55,7 @@ impl Client {
     /// Returns the provider's URL, with a scheme such as `stripe+https` reduced to `https`. The
     /// setting is read again for each request, because the URL may contain credentials that rotate.
     pub fn base_url(&self) -> Result<Url, StartError> {
-        let url = secret(URL_SETTING, &self.url)?;
-        let scheme = url.split(':').next().unwrap_or_default();
-        let start = scheme.find('+').map_or(0, |plus| plus + 1);
-        Url::parse(&url[start..]).map_err(|error| StartError::setting(URL_SETTING, error))
+        base_url(&self.url)
     }
 
     pub fn api_key(&self) -> Result<Option<String>, StartError> {
@@ -85,6 +87,13 @@ impl Client {
             None => request,
         })
     }
+}
+
+fn base_url(setting: &str) -> Result<Url, StartError> {
+    let url = secret(URL_SETTING, setting)?;
+    let scheme = url.split(':').next().unwrap_or_default();
+    let start = scheme.find('+').map_or(0, |plus| plus + 1);
+    Url::parse(&url[start..]).map_err(|error| StartError::setting(URL_SETTING, error))
 }
 
 /// Reads a secret that need not be set. An empty value counts as not set.

@@ -160,6 +160,9 @@ async fn an_issuer_may_have_an_inner_and_an_outer_address() {
         .order_setting("OIDC_ISSUER", outer)
         .order_setting("OIDC_AUDIENCE", "shop")
         .order_setting("OIDC_JWKS_URL", &format!("{inner}/jwks"))
+        // The keys are on this machine, so the service must not ask this proxy for them.
+        .order_setting("HTTP_PROXY", "http://127.0.0.1:1")
+        .order_setting("NO_PROXY", "example.com")
         .start()
         .await;
     let http = http_client();

@@ -399,3 +399,15 @@ async fn a_restore_repeats_no_charge_and_no_event_although_every_key_has_expired
     )
     .await;
 }
+
+#[tokio::test]
+async fn a_gateway_on_this_machine_is_called_without_the_proxy() {
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    let pair = pair(&gateway)
+        .payment_setting("HTTP_PROXY", "http://127.0.0.1:1")
+        .payment_setting("NO_PROXY", "example.com")
+        .start()
+        .await;
+    let order = pair.place(100, "EUR").await.id;
+    pair.await_status(order, "paid").await;
+}

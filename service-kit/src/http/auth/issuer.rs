@@ -170,23 +170,30 @@ fn keys_client(url: &Url) -> Result<Client, BoxError> {
         ),
         _ => return Err("must begin with https:// or http://".into()),
     }
-    client(url.scheme() == "https")
+    client(url, url.scheme() == "https")
 }
 
 fn discovery_client(issuer: &str) -> Result<Client, BoxError> {
     let url = Url::parse(issuer).map_err(|_| "must be a URL that begins with https://")?;
-    let is_local = matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]"));
-    if !is_local && !issuer.starts_with("https://") {
+    if !is_local(&url) && !issuer.starts_with("https://") {
         return Err("must begin with https://, unless OIDC_JWKS_URL is set".into());
     }
-    client(!is_local)
+    client(&url, !is_local(&url))
 }
 
-fn client(https_only: bool) -> Result<Client, BoxError> {
-    Ok(Client::builder()
+fn client(url: &Url, https_only: bool) -> Result<Client, BoxError> {
+    let mut client = Client::builder()
         .https_only(https_only)
-        .timeout(FETCH_TIMEOUT)
-        .build()?)
+        .timeout(FETCH_TIMEOUT);
+    // A proxy from HTTP_PROXY cannot reach an issuer on this machine.
+    if is_local(url) {
+        client = client.no_proxy();
+    }
+    Ok(client.build()?)
+}
+
+fn is_local(url: &Url) -> bool {
+    matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]"))
 }
 
 pub fn invalid(reason: impl std::fmt::Display) -> Problem {
