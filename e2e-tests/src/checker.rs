@@ -8,7 +8,7 @@ use async_nats::jetstream::consumer::pull;
 use async_nats::jetstream::{self};
 use futures::StreamExt;
 use sqlx::PgPool;
-use test_support::program;
+use test_support::{isolated_command, program};
 use time::OffsetDateTime;
 use tokio::process::Command;
 use tokio::time::timeout;
@@ -370,7 +370,7 @@ pub(crate) fn is_final_state(order: &str, payment: Option<&str>) -> bool {
 
 /// Runs `outboxctl audit` on both services, and fails on any finding.
 pub async fn audit(orders_url: &str, payments_url: &str, nats_url: &str) -> anyhow::Result<()> {
-    let mut command = Command::new(program("outboxctl").await?);
+    let mut command = Command::from(isolated_command(program("outboxctl").await?));
     let settings = [
         ("DATABASE_URL", orders_url),
         ("PEER_DATABASE_URL", payments_url),

@@ -8,7 +8,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use service_kit::telemetry::metrics;
 use test_support::requests::send;
 use test_support::things::WAIT_TIMEOUT;
-use test_support::{Postgres, TEMPLATE, eventually, free_port, http_client, program};
+use test_support::{
+    Postgres, TEMPLATE, eventually, free_port, http_client, isolated_command, program,
+};
 use tokio::process::{Child, Command};
 
 use crate::{PROGRAMS, new_parcel_path, put_parcel};
@@ -34,7 +36,7 @@ impl LoggingService {
         let address = || format!("127.0.0.1:{}", free_port());
         let http = address();
         let admin = address();
-        let mut command = Command::new(program(TEMPLATE).await.unwrap());
+        let mut command = Command::from(isolated_command(program(TEMPLATE).await.unwrap()));
         command
             .env("DATABASE_URL", database)
             .env("NATS_URL", "nats://127.0.0.1:1")

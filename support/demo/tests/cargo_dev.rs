@@ -17,14 +17,44 @@ static PORTS: Mutex<()> = Mutex::const_new(());
 
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// A shell with an office's proxy, and with the servers of another project.
+const CROWDED_SHELL: [(&str, &str); 8] = [
+    ("http_proxy", "http://127.0.0.1:1"),
+    ("no_proxy", "example.com"),
+    ("DATABASE_URL", "postgres://127.0.0.1:1/other"),
+    ("PGHOST", "other.example"),
+    ("PGSSLMODE", "prefer"),
+    ("NATS_CA", "/other/ca.crt"),
+    ("NATS_CONTEXT", "other"),
+    ("RUST_LOG", "off"),
+];
+
+#[test]
+fn dev_names_a_variable_that_would_break_its_database_connections() -> anyhow::Result<()> {
+    for (name, value) in [
+        ("PGHOSTADDR", "127.0.0.2"),
+        ("PGOPTIONS", "-c role=other"),
+        ("PGSSLMODE", "require"),
+    ] {
+        let mut dev = dev();
+        dev.env_remove("E2E_DATABASE_URL")
+            .env("E2E_SERVERS", "local");
+        let output = dev.arg("--once").env(name, value).output()?;
+        let error = String::from_utf8(output.stderr)?;
+        assert!(!output.status.success(), "{error}");
+        assert!(error.contains(&format!("sets {name}")), "{error}");
+    }
+    Ok(())
+}
+
 #[tokio::test]
 #[ignore = "long drill"]
-async fn dev_once_shows_results_even_if_a_port_is_taken() -> anyhow::Result<()> {
+async fn dev_once_shows_results_with_a_taken_port_and_a_crowded_shell() -> anyhow::Result<()> {
     let _guard = PORTS.lock().await;
     // If this fails, another program has the port: it is taken in either case.
     let _taken = TcpListener::bind("127.0.0.1:8080");
 
-    let output = dev().arg("--once").output()?;
+    let output = dev().arg("--once").envs(CROWDED_SHELL).output()?;
 
     let results = String::from_utf8(output.stdout)?;
     let progress = String::from_utf8(output.stderr)?;

@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use reqwest::Client;
 
-/// Creates an HTTP client. Tests cannot share one, because connections belong to the runtime that
-/// opened them.
+/// Creates an HTTP client for servers on this machine, which therefore uses no proxy. Tests cannot
+/// share one, because connections belong to the runtime that opened them.
 pub fn http_client() -> Client {
     // reqwest needs a provider of cryptography. An error means that another call installed one
     // already.
     let _ = async_nats::rustls::crypto::ring::default_provider().install_default();
     // Tests use no TLS, and loading the system's root certificates is slow.
     Client::builder()
+        .no_proxy()
         .tls_certs_only([])
         .timeout(Duration::from_secs(30))
         .build()

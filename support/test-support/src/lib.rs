@@ -80,6 +80,7 @@ mod python;
 mod reaper;
 mod server;
 mod service;
+mod shell;
 mod shutdown;
 mod source;
 mod standby;
@@ -110,6 +111,7 @@ pub use {
     python::{install_python_packages, python_packages},
     reaper::{Folder, Program, reaped_command},
     service::relay_is_cdc,
+    shell::isolated_command,
     shutdown::ShutdownSignal,
     terminal::print_progress,
     wait::{await_rows, eventually, wait_until},

@@ -19,6 +19,7 @@ use crate::find::{Installed, run};
 use crate::host::{as_server_user, chown_to_server, free_port, private_folder};
 use crate::reaper::{Folder, reaped_command};
 use crate::server::Server;
+use crate::shell::check_postgres_variables;
 use crate::source::{Kind, Source};
 use crate::wait::wait_until;
 
@@ -103,11 +104,13 @@ impl Postgres {
 
     /// Starts a dedicated server with settings such as `wal_level=replica`.
     pub async fn start_with(settings: &[&str]) -> anyhow::Result<Self> {
+        check_postgres_variables()?;
         Self::start_from(KIND.source().await?, settings).await
     }
 
     /// Starts a dedicated local server, which can have a standby.
     pub async fn start_program() -> anyhow::Result<Self> {
+        check_postgres_variables()?;
         Self::start_from(&Source::Program(KIND.program().await?), &[]).await
     }
 

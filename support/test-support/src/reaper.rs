@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::shell::isolated_command;
 use crate::wait::wait_until;
 
 /// `exec` preserves the process id and exit status. The reaper is a grandchild, so the program has
@@ -38,10 +39,10 @@ exec 3<&-
 exec "$@"
 "#;
 
-/// Returns a command for [`Program::spawn`]. The program receives `exit_signal` when this process
-/// exits.
+/// Returns an [`isolated_command`] for [`Program::spawn`]. The program receives `exit_signal` when
+/// this process exits.
 pub fn reaped_command(program: &Path, exit_signal: &str) -> Command {
-    let mut command = Command::new("sh");
+    let mut command = isolated_command("sh");
     command
         .args(["-c", REAPER_SCRIPT, "sh", exit_signal])
         .arg(program);

@@ -15,6 +15,7 @@ use crate::logs::new_log;
 use crate::pooler::Pooler;
 use crate::programs::program;
 use crate::reaper::{Program, reaped_command};
+use crate::shell::log_filter_note;
 use crate::wait::wait_until;
 
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -250,10 +251,11 @@ impl Service {
     #[doc(hidden)]
     pub fn log_tail(&self) -> String {
         format!(
-            "{} log tail ({}):\n{}",
+            "{} log tail ({}):\n{}{}",
             self.name,
             self.log.display(),
-            tail(&self.log)
+            tail(&self.log),
+            log_filter_note().unwrap_or_default()
         )
     }
 }

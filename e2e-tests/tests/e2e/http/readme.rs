@@ -1,9 +1,7 @@
 //! Runs the console blocks of README and docs/api.md.
 
-use std::process::Command;
-
 use e2e_tests::{Pair, workspace};
-use test_support::eventually;
+use test_support::{eventually, isolated_command};
 
 use crate::support::WAIT_TIMEOUT;
 
@@ -67,7 +65,7 @@ async fn the_readme_walk_through_works_as_written() {
         }
         let script = format!("{variables}{}", local(&command));
         let run = async || {
-            let output = Command::new("sh")
+            let output = isolated_command("sh")
                 .arg("-c")
                 .arg(&script)
                 .output()

@@ -6,7 +6,7 @@ use sqlx::PgPool;
 use test_support::things::run;
 use test_support::{
     Nats, Postgres, Service, TEMPLATE, await_rows, eventually, free_port, http_client,
-    new_database, node_with, private_folder, program,
+    isolated_command, new_database, node_with, private_folder, program,
 };
 use tokio::process::Command;
 use uuid::Uuid;
@@ -296,7 +296,7 @@ async fn every_nats_login_publishes_or_names_its_error() -> Result<()> {
         )
         .await;
         succeeds(
-            Command::new(program("outboxctl").await?)
+            Command::from(isolated_command(program("outboxctl").await?))
                 .envs(settings)
                 .arg("status"),
         )

@@ -3,7 +3,8 @@
 use anyhow::ensure;
 use sqlx::{AssertSqlSafe, Connection, PgConnection, PgPool};
 use test_support::{
-    Nats, Postgres, Service, TEMPLATE, await_rows, http_client, program, wait_until, workspace,
+    Nats, Postgres, Service, TEMPLATE, await_rows, http_client, isolated_command, program,
+    wait_until, workspace,
 };
 use tokio::process::Command;
 use uuid::Uuid;
@@ -179,7 +180,7 @@ async fn each_task_has_a_role_that_can_do_its_work_and_nothing_else() -> anyhow:
     let stream = nats.jetstream().await?.get_stream("PARCELS").await?;
     assert_eq!(stream.cached_info().config.max_age.as_secs(), 24 * 3600);
     for command in OPERATE {
-        let mut outboxctl = Command::new(program("outboxctl").await?);
+        let mut outboxctl = Command::from(isolated_command(program("outboxctl").await?));
         outboxctl
             .env("DATABASE_URL", database.url("operate"))
             .env("NATS_URL", nats.url());

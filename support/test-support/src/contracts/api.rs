@@ -5,7 +5,7 @@ use std::path::Path;
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::{Service, python_packages};
+use crate::{Service, isolated_command, python_packages};
 
 /// Fuzzes the service with schemathesis and checks each response against `/openapi.json`.
 /// `known_ids` maps parameter names to existing ids.
@@ -15,7 +15,7 @@ pub async fn assert_api(service: &Service, known_ids: Value) {
 
 async fn assert_api_at(document_url: &str, known_ids: Value) {
     let packages = python_packages().await.unwrap();
-    let mut schemathesis = Command::new("python3");
+    let mut schemathesis = Command::from(isolated_command("python3"));
     schemathesis
         .current_dir(&packages)
         .env("PYTHONPATH", &packages)
