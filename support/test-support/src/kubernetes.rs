@@ -49,7 +49,10 @@ impl Kubernetes {
             files: private_folder("kubernetes")?,
         };
         write_credentials(cluster.files.path(), api_port).await?;
-        let files = cluster.files.path().display().to_string();
+        // The commands below are split at spaces, which the folder's whole path may contain. Each
+        // server runs in a folder beside this one.
+        let name = cluster.files.path().file_name().unwrap_or_default();
+        let files = format!("../{}", name.display());
         let etcd = format!("http://127.0.0.1:{etcd_port}");
         let commands = [
             format!(
