@@ -27,6 +27,9 @@ pub struct Init {
 pub fn init(options: &Init) -> anyhow::Result<()> {
     let path = std::path::absolute(&options.path)?;
     ensure_is_empty(&path)?;
+    if options.git.is_none() || options.rev.is_none() {
+        ensure_is_a_clone(Path::new("."))?;
+    }
     let origin = match &options.git {
         Some(address) => Origin::parse(address, &std::env::current_dir()?)?,
         None => origin_of_this_clone()?,
@@ -70,6 +73,17 @@ fn ensure_is_empty(path: &Path) -> anyhow::Result<()> {
             path.display()
         );
     }
+    Ok(())
+}
+
+/// A ZIP archive has no origin and no commit. If it was unpacked inside another repository, git would
+/// report those of that repository, so we ask for one of our own files.
+fn ensure_is_a_clone(folder: &Path) -> anyhow::Result<()> {
+    let file = ":/support/dev/Cargo.toml";
+    git(folder, &["ls-files", "--error-unmatch", file]).context(
+        "this folder is not a git clone of the library, so it has no commit to depend on. \
+         Run this command in a clone, or give both --git and --rev",
+    )?;
     Ok(())
 }
 
@@ -162,4 +176,25 @@ fn git(folder: &Path, arguments: &[&str]) -> anyhow::Result<String> {
         String::from_utf8_lossy(&output.stderr).trim()
     );
     Ok(String::from_utf8(output.stdout)?.trim().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unpacked_archive_is_not_a_clone() {
+        let archive = tempfile::tempdir().unwrap();
+        let archive = archive.path();
+        std::fs::create_dir_all(archive.join("support/dev")).unwrap();
+        std::fs::write(archive.join("support/dev/Cargo.toml"), "").unwrap();
+        let error = ensure_is_a_clone(archive).unwrap_err();
+        assert!(error.to_string().contains("--git and --rev"), "{error}");
+
+        git(archive, &["init"]).unwrap();
+        assert!(ensure_is_a_clone(archive).is_err());
+
+        git(archive, &["add", "."]).unwrap();
+        ensure_is_a_clone(&archive.join("support")).unwrap();
+    }
 }
