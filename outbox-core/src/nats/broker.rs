@@ -7,6 +7,7 @@
 use std::error::Error;
 use std::future::ready;
 use std::mem::replace;
+use std::panic::catch_unwind;
 use std::str::FromStr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -16,6 +17,7 @@ use async_nats::connection::State;
 use async_nats::jetstream::context::{Context as JetStream, ContextBuilder, GetStreamErrorKind};
 use async_nats::jetstream::response::Response;
 use async_nats::jetstream::{ErrorCode, stream};
+use async_nats::rustls::ClientConfig;
 use async_nats::{Auth, Client, ClientError, ConnectErrorKind, ConnectOptions, ServerAddr};
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
@@ -44,7 +46,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BrokerError {
-    /// The broker's address is invalid, so a retry cannot help.
+    /// The broker's address is invalid, or needs TLS that the application has not set up, so a
+    /// retry cannot help.
     #[error("NATS_URL: {0}")]
     Setting(#[source] Box<dyn Error + Send + Sync>),
     /// None of the servers in `NATS_URL` accepts a connection.
@@ -97,7 +100,7 @@ pub struct Broker {
 
 impl Broker {
     /// Connects in the background, with the credentials in `url`. Fails if `url` is not a
-    /// comma-separated list of NATS URLs.
+    /// comma-separated list of NATS URLs, or if it asks for TLS and rustls has no crypto provider.
     ///
     /// Replies arrive on subjects under `_INBOX_<service>`, so that the broker's permissions can
     /// keep one service from reading the replies to another service. In that prefix, `_` replaces
@@ -106,6 +109,7 @@ impl Broker {
     pub async fn connect(url: &str, service: &str) -> Result<Self, BrokerError> {
         let inbox = service.replace(|c: char| !c.is_ascii_alphanumeric() && c != '-', "_");
         let auth = url_credentials(url)?;
+        check_tls_provider(url)?;
         let options = ConnectOptions::with_auth_callback(move |_| ready(Ok(auth.clone())));
         Self::connect_with(
             url,
@@ -121,8 +125,9 @@ impl Broker {
     /// This function overrides the request timeout, the ping interval, the reconnect limit, the
     /// event callback and the server selection callback of `options`.
     ///
-    /// TLS uses your application's rustls provider. Enable the feature `ring` or `aws-lc-rs` of
-    /// async-nats, or install a default provider.
+    /// Unless `options` has a `tls_client_config`, TLS uses your application's default rustls
+    /// provider. This function cannot check that there is one, and without one the client's
+    /// background task panics. So call `CryptoProvider::install_default` first.
     pub async fn connect_with(url: &str, options: ConnectOptions) -> Result<Self, BrokerError> {
         let servers = servers(url)?;
         let hosts: Vec<String> = servers
@@ -366,6 +371,22 @@ fn servers(url: &str) -> Result<Vec<ServerAddr>, BrokerError> {
         let advice = "write a URL that begins with nats://, tls://, ws:// or wss://";
         BrokerError::Setting(format!("{error}; {advice}").into())
     })
+}
+
+/// rustls panics unless the application has installed a crypto provider, or has enabled the feature
+/// of exactly one. In the client's background task, that panic would leave us disconnected for ever.
+/// rustls has no way to ask about its features, so we try here what that task will do.
+fn check_tls_provider(url: &str) -> Result<(), BrokerError> {
+    let uses_tls = servers(url)?
+        .iter()
+        .any(|server| matches!(server.scheme(), "tls" | "wss"));
+    if uses_tls && catch_unwind(ClientConfig::builder).is_err() {
+        let advice = "TLS needs one rustls crypto provider, but this program has none or several; \
+                      enable the feature `ring` of async-nats, and call \
+                      `async_nats::rustls::crypto::ring::default_provider().install_default()` first";
+        return Err(BrokerError::Setting(advice.into()));
+    }
+    Ok(())
 }
 
 /// Returns the credentials in `nats://user:password@host` or `nats://token@host`.
