@@ -7,6 +7,7 @@ mod cloudevents;
 mod consumer;
 mod large_tables;
 mod outbox;
+mod readme;
 mod recovery;
 mod relay;
 mod runtime;
