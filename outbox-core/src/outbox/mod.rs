@@ -421,9 +421,15 @@ impl DerefMut for Transaction {
 /// function never fails with [`WriteRefusal::SecondDatabase`]. On a second database your change
 /// commits, and its event waits there unpublished until those other instances have stopped.
 ///
-/// After a restart or a restore of the database, this function waits up to ten seconds for a
-/// [`Runtime`](crate::Runtime) in any process to reconcile the outbox. If the wait is not enough,
-/// the function fails as [`Outbox::begin`] does.
+/// When the database is new, has restarted or was restored, this function waits up to ten seconds
+/// for a [`Runtime`](crate::Runtime) in any process to reconcile the outbox. If the wait is not
+/// enough, the function fails with [`WriteRefusal::NotReconciled`], and you should retry the
+/// transaction later.
+///
+/// Your transaction keeps its connection and its locks during that wait, and the runtime may need
+/// both. So at most two appends wait at once, on no more than half of the runtime's pool, and the
+/// others fail without waiting. An append also fails as soon as another transaction waits for one
+/// of its locks.
 ///
 /// The event and your change must commit together, so passing a plain connection does not compile:
 ///

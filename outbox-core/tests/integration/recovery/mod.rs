@@ -7,3 +7,4 @@ mod passing_time;
 mod peers;
 mod repair;
 mod restore;
+mod waiting_writes;
