@@ -15,6 +15,7 @@
 
 use std::time::Duration;
 
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 use super::Error;
@@ -26,6 +27,11 @@ const RECONCILE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A waiting transaction polls, because the reconciler of any process may open the barrier.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How many of the application's transactions may wait at once in one process. A waiting
+/// transaction holds no connection, but its request still counts towards the server's limit of
+/// requests in flight. So 300 waiting cancellations would leave no room for a new order.
+pub(crate) const MAX_WAITERS: usize = 8;
 
 /// Who begins a transaction.
 #[derive(Debug, Clone, Copy)]
@@ -77,16 +83,31 @@ impl Writer {
     }
 }
 
-/// Calls `begin` until the barrier lets the transaction pass, for up to three seconds.
+/// Calls `begin` until the barrier lets the transaction pass, for up to three seconds. A transaction
+/// of the application waits only if it gets one of the `places`.
 pub(crate) async fn wait_until_open<T, F: Future<Output = Result<T, Error>>>(
+    writer: Writer,
+    places: &Semaphore,
     wake_reconciler: &Wakeup,
     begin: impl Fn() -> F,
 ) -> Result<T, Error> {
+    // The waiters have just found the barrier closed. Asking again for each refused request would
+    // take connections from the new aggregates, and would fill PostgreSQL's log with errors.
+    if matches!(writer, Writer::Application) && places.available_permits() == 0 {
+        return Err(WriteRefusal::NotReconciled.into());
+    }
+    // The consumer has limits of its own, so its transactions need no place.
+    let needs_place = matches!(writer, Writer::Application | Writer::NewAggregates);
+    let mut place = None;
     let deadline = Instant::now() + RECONCILE_TIMEOUT;
     loop {
         match begin().await {
             Err(Error::Refused(WriteRefusal::NotReconciled)) if Instant::now() < deadline => {}
             result => return result,
+        }
+        if needs_place && place.is_none() {
+            let permit = places.try_acquire();
+            place = Some(permit.map_err(|_| WriteRefusal::NotReconciled)?);
         }
         // The reconciler may not have noticed the new epoch yet.
         wake_reconciler.notify();

@@ -74,6 +74,8 @@ pub struct Outbox {
     pub(crate) single_event_connections: Bulkhead,
     /// One permit for each transaction that this handle and its clones may have open.
     transactions: Arc<Semaphore>,
+    /// One permit for each transaction of the application that may wait at the write barrier.
+    waiters: Arc<Semaphore>,
     /// The `SET LOCAL` statements that are sent at the start of each transaction.
     settings: Arc<str>,
     /// Wakes the relay after each commit that has appended an event.
@@ -94,6 +96,7 @@ impl Outbox {
         Self {
             single_event_connections: single_event_connections(db.options().get_max_connections()),
             transactions: Arc::new(Semaphore::new(Semaphore::MAX_PERMITS)),
+            waiters: Arc::new(Semaphore::new(barrier::MAX_WAITERS)),
             settings: Arc::default(),
             db,
             wakeup: Wakeup::default(),
@@ -172,8 +175,8 @@ impl Outbox {
     /// After a restart or a restore of the database, the [`Runtime`](crate::Runtime) must first
     /// *reconcile* the outbox, which means comparing the outbox with the events that were
     /// published. This method waits up to three seconds for that. If the wait is not enough, the
-    /// method fails with [`Error::Refused`], and you should retry later. [`WriteRefusal`] lists the
-    /// other reasons for that error.
+    /// method fails with [`Error::Refused`], and you should retry later. It fails at once if eight
+    /// calls are waiting already. [`WriteRefusal`] lists the other reasons for that error.
     pub async fn begin(&self, context: &EventContext) -> Result<Transaction, Error> {
         let mut tx = self.begin_as(Writer::Application).await?;
         tx.with_context(context);
@@ -201,7 +204,8 @@ impl Outbox {
         self.admission.ensure_writable().await?;
         // A transaction holds no permit between its tries. Otherwise eight cancellations that wait
         // at the barrier would keep new orders from the database.
-        barrier::wait_until_open(&self.wake_reconciler, || self.try_begin(writer)).await
+        let begin = || self.try_begin(writer);
+        barrier::wait_until_open(writer, &self.waiters, &self.wake_reconciler, begin).await
     }
 
     async fn try_begin(&self, writer: Writer) -> Result<Transaction, Error> {

@@ -250,6 +250,33 @@ async fn requests_that_pile_up_do_not_keep_the_relay_from_the_database() {
 }
 
 #[tokio::test]
+async fn cancellations_that_wait_at_the_write_barrier_leave_room_for_new_orders() {
+    // Two connections for writes, so 32 writes in flight.
+    let (service, database) =
+        start_without_broker("order-service", &[("DATABASE_POOL", "5")]).await;
+    let order = post(&service, Uuid::new_v4(), "before").await.json();
+    // The database looks as it does after a restart, and the 30 seconds without a broker never end.
+    let restart = "UPDATE outbox_reconciled_epoch
+                   SET epoch = 'before', compared_epoch = 'before', waiting_since = 'infinity'";
+    let mut db = PgConnection::connect(&database).await.unwrap();
+    sqlx::query(restart).execute(&mut db).await.unwrap();
+
+    let http = http_client();
+    let url = service.url(&format!("/orders/{}/cancel", order["id"].as_str().unwrap()));
+    let mut cancellations: JoinSet<Response> = (0..100).map(|_| send(http.post(&url))).collect();
+    let mut responses = vec![cancellations.join_next().await.unwrap().unwrap()];
+    let response = post(&service, Uuid::new_v4(), "meanwhile").await;
+    assert_eq!(response.status, 201, "{response:?}");
+
+    // No cancellation was shed as overload, so the service had room all the time.
+    responses.extend(cancellations.join_all().await);
+    for response in responses {
+        response.problem(503);
+        assert!(response.body.contains("recovering"), "{response:?}");
+    }
+}
+
+#[tokio::test]
 async fn reads_are_served_while_writes_wait_for_a_lock() {
     let (service, database) =
         start_without_broker("order-service", &[("DATABASE_LOCK_TIMEOUT", "30s")]).await;

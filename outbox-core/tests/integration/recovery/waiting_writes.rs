@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use outbox_core::{Error, Outbox, Runtime, RuntimeConfig, append_next};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use outbox_core::{Error, Outbox, Runtime, RuntimeConfig, WriteRefusal, append_next};
 use serde_json::json;
 use sqlx::PgPool;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
@@ -113,4 +115,27 @@ async fn appends_that_wait_leave_the_reconciler_a_connection_of_the_pooler() {
     let options: PgConnectOptions = pooler.url_for(&url).unwrap().parse().unwrap();
     let db = PgPool::connect_lazy_with(options.extra_float_digits(None));
     assert_writes_go_on(&fixture, db, CLIENTS).await;
+}
+
+#[tokio::test]
+async fn only_eight_transactions_wait_and_the_others_are_refused_at_once() {
+    let fixture = TestOutbox::new().await;
+    begin_new_epoch(&fixture).await;
+    // The connection is opened first, so that this takes nothing from the waiters' three seconds.
+    let db = pool(&fixture, 1);
+    run(&db, "SELECT").await;
+    let outbox = Outbox::new(db);
+    let context = context();
+    let begin = || outbox.begin(&context).map(|result| result.map(drop));
+    let is_refused = |result| matches!(result, Err(Error::Refused(WriteRefusal::NotReconciled)));
+
+    let mut waiters: FuturesUnordered<_> = (0..9).map(|_| begin()).collect();
+    assert!(is_refused(waiters.next().await.unwrap()));
+    // This call does not even ask the database.
+    assert!(is_refused(begin().now_or_never().unwrap()));
+
+    let open = "UPDATE outbox_reconciled_epoch SET epoch = database_epoch()";
+    let ((), results) = tokio::join!(run(&fixture.db, open), waiters.collect::<Vec<_>>());
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+    begin().await.unwrap();
 }
