@@ -211,6 +211,30 @@ spec:
             summary: "{{ $labels.service }}: {{ $value }} charges are not refunded"
             runbook_url: docs/runbook.md#chargesnotrefunded
 
+        # In general, one stuck event is only a warning. But if that event is `PaymentCaptured` or `OrderCancelled`, a
+        # customer has paid for an order that is not paid. The gauges do not know an event's type, so every event counts.
+        #
+        # The parked events of payment-service are left out, because they normally wait for the gateway. The last two
+        # conditions find a service that cannot read its stream, and so cannot report its lag either. They use `changes`
+        # of the sum, because a counter that begins with 1 has no rate.
+        - alert: OrdersStuck
+          expr: |
+            group by (service) (
+              outbox_events{service=~"order-service|payment-service", state="failed"} > 0
+              or inbox_dead_letters{service=~"order-service|payment-service"} > 0
+              or inbox_gaps{service="payment-service"} > 0
+              or inbox_parked_events{service="order-service"} > 0
+              or (rate(outbox_published_total{service="payment-service"}[3m]) > 0
+                unless on () changes(sum(inbox_deliveries_total{consumer="order-service"})[3m:]) > 0)
+              or (rate(outbox_published_total{service="order-service"}[3m]) > 0
+                unless on () changes(sum(inbox_deliveries_total{consumer="payment-service"})[3m:]) > 0)
+            )
+          for: 5m
+          labels: { severity: critical }
+          annotations:
+            summary: "{{ $labels.service }}: events from or to this service are stuck, so customers may have paid for orders that are pending or cancelled"
+            runbook_url: docs/runbook.md#ordersstuck
+
         # With a wrong API key, the gateway can decline every card although no request fails. Adjust the threshold of
         # 50% to the share of declines that is normal for your shop.
         - alert: PaymentsDeclined

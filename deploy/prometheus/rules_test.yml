@@ -237,6 +237,104 @@ tests:
               runbook_url: docs/runbook.md#chargesnotrefunded
       - { alertname: ChargesNotRefunded, eval_time: 6m, exp_alerts: [] }
 
+  - name: one event of the pair that has failed or is a dead letter is critical until it is gone
+    interval: 1m
+    input_series:
+      - { series: 'inbox_dead_letters{service="order-service", instance="1"}', values: 0 1x6 0x20 }
+      - { series: 'inbox_dead_letters{service="order-service", instance="2"}', values: 0 1x6 0x20 }
+      - { series: 'inbox_dead_letters{service="payment-service"}', values: 0 1x6 0x20 }
+      - { series: 'inbox_dead_letters{service="mail-service"}', values: 1x20 }
+      - { series: 'outbox_events{service="order-service", state="failed"}', values: 0x9 1x10 }
+      - { series: 'outbox_events{service="payment-service", state="failed"}', values: 0x9 1x10 }
+      - { series: 'outbox_events{service="payment-service", state="ready"}', values: 5x20 }
+    alert_rule_test:
+      - { alertname: OrdersStuck, eval_time: 5m, exp_alerts: [] }
+      - alertname: OrdersStuck
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { service: order-service, severity: critical }
+            exp_annotations:
+              summary: "order-service: events from or to this service are stuck, so customers may have paid for orders that are pending or cancelled"
+              runbook_url: docs/runbook.md#ordersstuck
+          - exp_labels: { service: payment-service, severity: critical }
+            exp_annotations:
+              summary: "payment-service: events from or to this service are stuck, so customers may have paid for orders that are pending or cancelled"
+              runbook_url: docs/runbook.md#ordersstuck
+      - { alertname: OrdersStuck, eval_time: 8m, exp_alerts: [] }
+      - alertname: OrdersStuck
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { service: order-service, severity: critical }
+            exp_annotations:
+              summary: "order-service: events from or to this service are stuck, so customers may have paid for orders that are pending or cancelled"
+              runbook_url: docs/runbook.md#ordersstuck
+          - exp_labels: { service: payment-service, severity: critical }
+            exp_annotations:
+              summary: "payment-service: events from or to this service are stuck, so customers may have paid for orders that are pending or cancelled"
+              runbook_url: docs/runbook.md#ordersstuck
+
+  - name: a payment's event that stays parked is critical, and so is a missing event of an order, but not a slow gateway
+    interval: 1m
+    input_series:
+      - { series: 'inbox_parked_events{service="order-service", reason="retry"}', values: 1x2 0x20 }
+      - { series: 'inbox_parked_events{service="order-service", reason="ready"}', values: 0x2 1x3 0x20 }
+      - { series: 'inbox_parked_events{service="payment-service", reason="retry"}', values: 9x20 }
+      - { series: 'inbox_gaps{service="payment-service"}', values: 0x9 1x10 }
+    alert_rule_test:
+      - alertname: OrdersStuck
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { service: order-service, severity: critical }
+            exp_annotations:
+              summary: "order-service: events from or to this service are stuck, so customers may have paid for orders that are pending or cancelled"
+              runbook_url: docs/runbook.md#ordersstuck
+      - alertname: OrdersStuck
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { service: payment-service, severity: critical }
+            exp_annotations:
+              summary: "payment-service: events from or to this service are stuck, so customers may have paid for orders that are pending or cancelled"
+              runbook_url: docs/runbook.md#ordersstuck
+
+  - name: events that the other service does not receive are critical, whether it has stopped reading or has never read
+    interval: 1m
+    input_series:
+      - { series: 'outbox_published_total{service="payment-service"}', values: 0+5x20 }
+      - { series: 'inbox_deliveries_total{service="order-service", consumer="order-service"}', values: 0+5x6 30x14 }
+      - { series: 'outbox_published_total{service="order-service"}', values: 0+5x20 }
+      - { series: 'inbox_deliveries_total{service="payment-service", consumer="timeouts"}', values: 0+5x20 }
+    alert_rule_test:
+      - alertname: OrdersStuck
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { service: order-service, severity: critical }
+            exp_annotations:
+              summary: "order-service: events from or to this service are stuck, so customers may have paid for orders that are pending or cancelled"
+              runbook_url: docs/runbook.md#ordersstuck
+      - alertname: OrdersStuck
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { service: order-service, severity: critical }
+            exp_annotations:
+              summary: "order-service: events from or to this service are stuck, so customers may have paid for orders that are pending or cancelled"
+              runbook_url: docs/runbook.md#ordersstuck
+          - exp_labels: { service: payment-service, severity: critical }
+            exp_annotations:
+              summary: "payment-service: events from or to this service are stuck, so customers may have paid for orders that are pending or cancelled"
+              runbook_url: docs/runbook.md#ordersstuck
+
+  - name: a quiet shop whose payments each reach another new instance is not stuck
+    interval: 1m
+    input_series:
+      - { series: 'outbox_published_total{service="payment-service"}', values: 7 8 8 9 9 10 10 11x10 }
+      - { series: 'inbox_deliveries_total{consumer="order-service", instance="1"}', values: _ 1x16 }
+      - { series: 'inbox_deliveries_total{consumer="order-service", instance="2"}', values: _x3 1x14 }
+      - { series: 'inbox_deliveries_total{consumer="order-service", instance="3"}', values: _x5 1x12 }
+      - { series: 'inbox_deliveries_total{consumer="order-service", instance="4"}', values: _x7 1x10 }
+    alert_rule_test:
+      - { alertname: OrdersStuck, eval_time: 7m, exp_alerts: [] }
+      - { alertname: OrdersStuck, eval_time: 15m, exp_alerts: [] }
+
   - name: declines fire when they are both many and the majority
     interval: 1m
     input_series:

@@ -280,6 +280,14 @@ impl Fixture {
         self.fires("ChargesNotRefunded", "payment-service").await;
     }
 
+    /// A customer pays, and order-service makes a dead letter of `PaymentCaptured`, because it does
+    /// not know the order.
+    async fn reject_payment(&self) {
+        let total = serde_json::json!({"amount": 100, "currency": "EUR"});
+        publish_order_created(&self.pair, Uuid::now_v7(), total).await;
+        self.fires("OrdersStuck", "order-service").await;
+    }
+
     /// Kills the isolated service while it holds leases.
     async fn kill_relay(&self) {
         // Marks wait for this new epoch and are void after it, so the relay keeps what it claims.
@@ -427,6 +435,8 @@ async fn every_alert_fires_on_its_fault_and_none_fires_without_one() {
     let fixture = Fixture::start().await;
     fixture.assert_no_alerts().await;
 
+    // This comes first, because some of the later faults fire the same alert.
+    fixture.reject_payment().await;
     let _idle = fixture.open_idle_transaction().await;
     fixture.insert_stuck_events().await;
     fixture.fires("InboxEventsMissing", "payment-service").await;
