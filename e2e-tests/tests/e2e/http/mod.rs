@@ -3,6 +3,8 @@
 mod auth;
 mod bodies;
 mod idempotency;
+#[cfg(target_os = "linux")] // reads the memory from procfs
+mod memory;
 mod openapi;
 mod orders;
 mod outages;
