@@ -98,7 +98,8 @@ impl RelayConfig {
     }
 }
 
-/// Settings for creating a service's stream.
+/// Settings for creating a service's stream. They do not change an existing stream, but the library
+/// logs a warning if that stream has a lower value.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct StreamConfig {
@@ -308,7 +309,7 @@ fn not_zero(field: &'static str, value: usize) -> Result<(), ConfigError> {
     })
 }
 
-pub(crate) fn at_least(
+fn at_least(
     field: &'static str,
     value: Duration,
     other: &'static str,

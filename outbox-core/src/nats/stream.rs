@@ -19,7 +19,7 @@ use async_nats::{HeaderMap, HeaderName, HeaderValue};
 
 use super::validate;
 pub(crate) use super::validate::enum_name;
-use crate::config::{StreamConfig, at_least};
+use crate::config::StreamConfig;
 use crate::crash_point;
 use crate::event::{StreamSpec, WireMessage};
 use crate::nats::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
@@ -37,8 +37,8 @@ pub struct OutboxStream {
     /// Whether the relay may send atomic batches. Each check of the stream copies the stream's
     /// setting `allow_atomic` here, and a failed batch may turn the flag off until the next check.
     pub(crate) allows_atomic: Arc<AtomicBool>,
-    /// The stream is checked again and again, but too few replicas are logged only once.
-    replicas_warning: Arc<Once>,
+    /// The stream is checked again and again, but the warning about its settings is logged only once.
+    settings_warning: Arc<Once>,
 }
 
 impl OutboxStream {
@@ -66,7 +66,7 @@ impl OutboxStream {
             spec,
             config: None,
             allows_atomic: Arc::default(),
-            replicas_warning: Arc::new(Once::new()),
+            settings_warning: Arc::new(Once::new()),
         }
     }
 
@@ -166,27 +166,47 @@ impl OutboxStream {
                 config.subjects
             )));
         }
-        let Some(settings) = &self.config else {
-            return Ok(());
+        self.warn_of_lower_settings(stream);
+        Ok(())
+    }
+
+    /// Warns if the stream is below what the settings ask for, because a setting that you raise does
+    /// not change an existing stream.
+    ///
+    /// That is no reason to stop the relay. A service is ready without its relay, so the deploy
+    /// would replace every instance, and then nobody would publish.
+    fn warn_of_lower_settings(&self, stream: &stream::Stream) {
+        let Some(wanted) = &self.config else {
+            return;
         };
-        // Fewer replicas are no reason to stop, because the outbox can repair a lost stream.
-        if config.num_replicas < settings.replicas {
-            self.replicas_warning.call_once(|| {
-                tracing::warn!(
-                    stream = name,
-                    replicas = config.num_replicas,
-                    "the stream has fewer replicas than STREAM_REPLICAS; add them with: nats stream edit {name} --replicas {}",
-                    settings.replicas
-                );
-            });
+        let actual = &stream.cached_info().config;
+        let mut flags = Vec::new();
+        if max_age(stream) < wanted.max_age {
+            flags.push(format!("--max-age {:?}", wanted.max_age));
         }
-        at_least(
-            "max_age",
-            max_age(stream),
-            "STREAM_MAX_AGE",
-            settings.max_age,
-        )
-        .map_err(|error| misconfigured(error.to_string()))
+        // The broker writes -1 for a stream without a limit.
+        if let Some(max_bytes) = wanted.max_bytes
+            && (1..max_bytes).contains(&actual.max_bytes)
+        {
+            flags.push(format!("--max-bytes {max_bytes}"));
+        }
+        if actual.duplicate_window < wanted.duplicate_window {
+            flags.push(format!("--dupe-window {:?}", wanted.duplicate_window));
+        }
+        if actual.num_replicas < wanted.replicas {
+            flags.push(format!("--replicas {}", wanted.replicas));
+        }
+        if flags.is_empty() {
+            return;
+        }
+        let name = &self.spec.name;
+        self.settings_warning.call_once(|| {
+            tracing::warn!(
+                stream = name,
+                "the stream has lower values than the STREAM_* settings, and is used as it is; raise them with: nats stream edit {name} {}",
+                flags.join(" ")
+            );
+        });
     }
 
     /// Publishes one message and waits for the stream's ack. Treat the message as published only

@@ -97,13 +97,6 @@ async fn a_stream_that_would_lose_events_is_refused_until_it_is_fixed() {
         ),
         (
             stream::Config {
-                max_age: Duration::from_secs(3600),
-                ..parcels_stream()
-            },
-            "max_age is 1h, which is shorter than STREAM_MAX_AGE (7days)",
-        ),
-        (
-            stream::Config {
                 subjects: vec!["parcels.ParcelPacked".into()],
                 ..parcels_stream()
             },
@@ -216,17 +209,44 @@ async fn a_stream_that_becomes_misconfigured_is_refused_at_the_next_connection()
 }
 
 #[tokio::test]
-async fn a_stream_with_too_few_replicas_is_used_after_a_warning() {
-    let nats = Nats::start().await.unwrap();
-    let jetstream = nats.jetstream().await.unwrap();
-    jetstream.create_stream(parcels_stream()).await.unwrap();
-    let service = start_template(&nats, &[("STREAM_REPLICAS", "3")]).await;
-    service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
-    let put = put_parcel(&http_client(), &service.url(""));
-    assert_eq!(put.send().await.unwrap().status(), 201);
-    the_parcel_is_published(&jetstream).await;
-    let advice = "nats stream edit PARCELS --replicas 3";
-    assert_eq!(service.log().matches(advice).count(), 1);
+async fn a_deploy_that_changes_the_stream_settings_publishes_and_warns_of_the_raised_ones() {
+    let raised = [
+        ("STREAM_MAX_AGE", "30d"),
+        ("STREAM_MAX_BYTES", "2000000"),
+        ("STREAM_DUPLICATE_WINDOW", "10m"),
+        ("STREAM_REPLICAS", "3"),
+    ];
+    let advice = "nats stream edit PARCELS --max-age 2592000s --max-bytes 2000000 --dupe-window 600s --replicas 3";
+    let lowered = [
+        ("STREAM_MAX_AGE", "1d"),
+        ("STREAM_MAX_BYTES", "500000"),
+        ("STREAM_DUPLICATE_WINDOW", "1m"),
+        ("STREAM_REPLICAS", "1"),
+    ];
+    let deploys = [(raised, advice, 1), (lowered, "nats stream edit", 0)];
+    join_all(deploys.into_iter().map(async |(settings, text, lines)| {
+        let nats = Nats::start().await.unwrap();
+        let jetstream = nats.jetstream().await.unwrap();
+        let config = stream::Config {
+            max_bytes: 1_000_000,
+            ..parcels_stream()
+        };
+        let before = jetstream.create_stream(config).await.unwrap();
+        let service = start_template(&nats, &settings).await;
+        service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+        let put = put_parcel(&http_client(), &service.url(""));
+        assert_eq!(put.send().await.unwrap().status(), 201);
+        the_parcel_is_published(&jetstream).await;
+        assert_eq!(
+            service.log().matches(text).count(),
+            lines,
+            "{}",
+            service.log()
+        );
+        let after = before.get_info().await.unwrap();
+        assert_eq!(after.config, before.cached_info().config);
+    }))
+    .await;
 }
 
 #[tokio::test]
