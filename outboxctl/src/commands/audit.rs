@@ -57,6 +57,10 @@ impl AuditArgs {
                 output.line("Add --json to see the remaining findings.");
             }
         }
+        for cause in &audit.likely_causes {
+            output.line("");
+            output.warning(cause);
+        }
         let has_compared = audit.checked.values().any(|count| *count > 0);
         if !audit.findings.is_empty() {
             output.problem(counted(audit.findings.len() as i64, "finding"));

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use outbox_core::config::RetentionConfig;
 use outbox_core::db::write_source;
+use outbox_core::internal::Retention;
 use serde_json::json;
 use sqlx::ConnectOptions;
-use test_support::outboxctl::Ctl;
-use test_support::rows::insert_events;
+use test_support::outboxctl::{Ctl, kinds, published_outbox};
+use test_support::rows::{insert_events, run};
 use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain};
 use test_support::{Nats, eventually};
 use tokio_util::sync::CancellationToken;
@@ -63,6 +65,101 @@ async fn rows_without_a_value_in_the_unique_column_are_no_double_effect() {
     let findings = &output.json()["findings"];
     assert_eq!(findings.as_array().unwrap().len(), 1, "{findings}");
     assert_eq!(findings[0]["id"], "twice");
+}
+
+/// Runs the retention of a service that keeps its events for a day.
+async fn retain_one_day(outbox: &TestOutbox) {
+    let mut config = RetentionConfig::default();
+    config.outbox = Duration::from_hours(24);
+    let retention = Retention::new(outbox.db.clone(), &config);
+    assert!(retention.run_once().await.unwrap() > 0);
+}
+
+/// Asserts that the audit has findings of only this kind, and returns their likely causes as text.
+async fn likely_causes(ctl: &Ctl, kind: &str) -> String {
+    let output = ctl
+        .run(&["audit", "--json", "--audit-recheck-delay=1ms"])
+        .await;
+    let audit = output.json();
+    assert_eq!(Vec::from_iter(kinds(&audit).keys()), [kind], "{audit}");
+    assert_eq!(output.code, 1, "{output:?}");
+    audit["likely_causes"].to_string()
+}
+
+#[tokio::test]
+async fn a_shorter_outbox_retention_is_named_as_the_cause_of_rows_without_events() {
+    let outbox = TestOutbox::new().await;
+    let ctl = Ctl::of(&outbox).await;
+    let mut db = outbox.db.acquire().await.unwrap();
+    let published = "now() - interval '3 days', 1";
+    insert_events(
+        &mut db,
+        1,
+        "3 days",
+        "published_at, stream_sequence",
+        published,
+    )
+    .await;
+    let schema = "
+        CREATE TABLE things AS
+        SELECT aggregate_id AS id, aggregate_sequence AS version, created_at, created_at AS updated_at FROM outbox_events;
+        CREATE FUNCTION outboxctl_aggregates()
+        RETURNS TABLE (table_name text, aggregate_type text, each_event_once boolean, unique_column text)
+        LANGUAGE sql AS $$ VALUES ('things', 'thing', false, NULL) $$";
+    sqlx::raw_sql(schema).execute(&outbox.db).await.unwrap();
+    retain_one_day(&outbox).await;
+
+    let causes = likely_causes(&ctl, "row_without_event").await;
+    assert!(causes.contains("OUTBOX_RETENTION of 14days"), "{causes}");
+    let text = ctl.run(&["audit", "--audit-recheck-delay=1ms"]).await;
+    assert!(text.out.contains("OUTBOX_RETENTION"), "{text:?}");
+
+    let audit = ctl
+        .with_setting("OUTBOX_RETENTION", "1d")
+        .json(&["audit"])
+        .await;
+    assert_eq!(audit["likely_causes"], json!([]));
+}
+
+#[tokio::test]
+async fn a_shorter_outbox_retention_is_named_only_for_messages_that_are_older_than_the_outbox() {
+    let (outbox, ctl) = published_outbox(1).await;
+    let backdate = "
+        UPDATE outbox_deliveries SET published_at = now() - CASE aggregate_sequence WHEN 1 THEN interval '3 days'
+                                                                                    ELSE interval '1 hour' END";
+    run(&outbox.db, backdate).await;
+    retain_one_day(&outbox).await;
+    // The id of the deleted event says that it is newer than the remaining events, as in a real loss.
+    assert_eq!(likely_causes(&ctl, "publication_without_event").await, "[]");
+
+    run(
+        &outbox.db,
+        "UPDATE outbox_deliveries SET published_at = now()",
+    )
+    .await;
+    let causes = likely_causes(&ctl, "publication_without_event").await;
+    assert!(causes.contains("OUTBOX_RETENTION of 14days"), "{causes}");
+}
+
+#[tokio::test]
+async fn a_shorter_inbox_retention_is_named_only_for_events_that_the_inbox_has_passed() {
+    let (outbox, ctl) = published_outbox(1).await;
+    let subscribe = "INSERT INTO inbox_subscriptions (consumer, stream) VALUES ('email', $1)";
+    let subscribe = sqlx::query(subscribe).bind(&outbox.name.name);
+    subscribe.execute(&outbox.db).await.unwrap();
+    assert_eq!(
+        likely_causes(&ctl, "publication_without_effect").await,
+        "[]"
+    );
+
+    // This row is all that retention leaves of three processed events.
+    let passed = "
+        INSERT INTO inbox_sequences (consumer, source, aggregate_type, aggregate_id, last_sequence)
+        SELECT 'email', $1, aggregate_type, aggregate_id, 3 FROM outbox_events LIMIT 1";
+    let passed = sqlx::query(passed).bind(&outbox.name.source);
+    passed.execute(&outbox.db).await.unwrap();
+    let causes = likely_causes(&ctl, "publication_without_effect").await;
+    assert!(causes.contains("INBOX_RETENTION"), "{causes}");
 }
 
 #[tokio::test]

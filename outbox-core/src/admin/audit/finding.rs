@@ -64,6 +64,8 @@ pub struct Audit {
     pub missing_producers: BTreeSet<String>,
     /// What is wrong.
     pub findings: Vec<Finding>,
+    /// The settings that have probably caused some of the findings, although nothing is lost.
+    pub likely_causes: BTreeSet<String>,
 }
 
 impl Audit {

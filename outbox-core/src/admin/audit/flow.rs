@@ -15,7 +15,7 @@ use crate::admin::error::OperatorError;
 use crate::admin::incidents::is_in_accepted_purge;
 use crate::admin::stream_messages::event_ids;
 use crate::admin::stream_status::stream_status;
-use crate::db::{Timestamp, interval};
+use crate::db::{Timestamp, column, interval};
 use crate::event::StreamSpec;
 use crate::nats::broker::{Broker, BrokerError};
 use crate::nats::subject;
@@ -35,6 +35,7 @@ pub(crate) async fn compare_flow(
         .await
         .map_err(|error| producer.context(error))?;
     let is_recent = |time: OffsetDateTime| time > horizon;
+    let may_be_deleted = |time: OffsetDateTime| Some(Timestamp(time)) < producer.deleted_before;
     // Read against the direction in which events travel: the inboxes, the stream, and then the
     // outbox. If we read the outbox first, an event that was appended and applied just afterwards
     // would look like an effect without an event.
@@ -69,7 +70,12 @@ pub(crate) async fn compare_flow(
 
     let is_unknown = |id: &Uuid| outbox.binary_search(id).is_err();
     for id in stream.ids.iter().filter(|id| is_unknown(id)) {
-        if created_at(*id).is_some_and(is_recent) {
+        if let Some(time) = created_at(*id)
+            && is_recent(time)
+        {
+            if may_be_deleted(time) {
+                audit.likely_causes.insert(producer.retention_hint());
+            }
             audit.find(
                 FindingKind::PublicationWithoutEvent,
                 service,
@@ -92,7 +98,7 @@ pub(crate) async fn compare_flow(
     } in inboxes
     {
         audit.count(format!("{durable}: effects"), effects.len() as i64);
-        explain_missing_effects(audit, consumer, &durable, missing)
+        explain_missing_effects(audit, consumer, &durable, &spec.source, missing)
             .await
             .map_err(|error| consumer.context(error))?;
         if knows_others {
@@ -104,7 +110,11 @@ pub(crate) async fn compare_flow(
         for effect in effects.iter().filter(|effect| {
             is_unknown(&effect.event_id) && erased.binary_search(&effect.event_id).is_err()
         }) {
-            if is_recent(created_at(effect.event_id).unwrap_or(effect.processed_at)) {
+            let time = created_at(effect.event_id).unwrap_or(effect.processed_at);
+            if is_recent(time) {
+                if may_be_deleted(time) {
+                    audit.likely_causes.insert(producer.retention_hint());
+                }
                 let detail = format!(
                     "processed by {durable} at {}, unknown to {service}",
                     effect.processed_at
@@ -340,6 +350,7 @@ async fn explain_missing_effects(
     audit: &mut Audit,
     consumer: &AuditedService<'_>,
     durable: &str,
+    source: &str,
     mut missing: BTreeMap<Uuid, Event>,
 ) -> Result<(), sqlx::Error> {
     for id in sqlx::query_scalar::<_, Uuid>(DISCARDED)
@@ -362,6 +373,25 @@ async fn explain_missing_effects(
         .await?
         .into_iter()
         .collect();
+    let absent: Vec<&Event> = missing
+        .values()
+        .filter(|event| !unapplied.contains_key(&event.event_id))
+        .collect();
+    let is_any_passed: bool = sqlx::query_scalar(IS_ANY_PASSED)
+        .bind(durable)
+        .bind(source)
+        .bind(column(&absent, |event| event.aggregate_type.clone()))
+        .bind(column(&absent, |event| event.aggregate_id.clone()))
+        .bind(column(&absent, |event| event.aggregate_sequence))
+        .fetch_one(consumer.db)
+        .await?;
+    if is_any_passed {
+        audit.likely_causes.insert(format!(
+            "{durable} has passed the sequences of some events that are not in its inbox, so the likely cause is \
+             retention. Keep the INBOX_RETENTION of {} above the OUTBOX_RETENTION of the producer.",
+            consumer.name
+        ));
+    }
     for (id, event) in missing {
         let state = unapplied
             .get(&id)
@@ -376,6 +406,15 @@ async fn explain_missing_effects(
     }
     Ok(())
 }
+
+/// Returns true if the subscription $1 has passed the sequence of any of these events of the source
+/// $2. Retention deletes an event's row of `processed_events`, but leaves `inbox_sequences` alone.
+const IS_ANY_PASSED: &str = "
+SELECT EXISTS (
+    SELECT FROM unnest($3::text[], $4::text[], $5::bigint[]) AS event (aggregate_type, aggregate_id, sequence)
+    JOIN inbox_sequences USING (aggregate_type, aggregate_id)
+    WHERE consumer = $1 AND source = $2 AND last_sequence >= event.sequence
+)";
 
 const UNAPPLIED: &str = "
 SELECT event_id, 'parked, ' || concat_ws(': ', reason, last_error)

@@ -55,6 +55,9 @@ pub async fn audit(
             .findings
             .retain(|f| before.contains(&(f.kind, f.service.clone(), f.id.clone())));
     }
+    if audit.findings.is_empty() {
+        audit.likely_causes.clear();
+    }
     audit.findings.sort();
     Ok(audit)
 }

@@ -7,7 +7,7 @@ use super::finding::{Audit, FindingKind};
 use super::service::AuditedService;
 use crate::admin::error::OperatorError;
 use crate::admin::hooks::{self, AggregateTable};
-use crate::db::Timestamp;
+use crate::db::{Timestamp, column};
 
 /// Inserts the identifiers of `table`, which PostgreSQL has quoted, into `template`.
 fn sql(template: &str, table: &AggregateTable) -> AssertSqlSafe<String> {
@@ -70,7 +70,17 @@ pub(crate) async fn compare_rows(
                 .bind(horizon)
                 .bind(&table.table)
                 .bind(&table.unique_column);
-            for (id, detail) in query.fetch_all(side.db).await? {
+            let findings = query.fetch_all(side.db).await?;
+            if kind == FindingKind::RowWithoutEvent
+                && sqlx::query_scalar(sql(IS_ANY_OLDER, table))
+                    .bind(column(&findings, |(id, _)| id.clone()))
+                    .bind(side.deleted_before)
+                    .fetch_one(side.db)
+                    .await?
+            {
+                audit.likely_causes.insert(side.retention_hint());
+            }
+            for (id, detail) in findings {
                 audit.find(kind, service, id, detail);
             }
         }
@@ -112,6 +122,13 @@ WHERE business.updated_at > $2
         AND details #>> '{target,aggregate_id}' = business.id::text
         AND (details #>> '{target,last_sequence}')::bigint >= expected.sequence
   )";
+
+/// Returns true if any of the rows $1 was last changed before the time $2.
+const IS_ANY_OLDER: &str = "
+SELECT EXISTS (
+    SELECT FROM {table} business JOIN unnest($1::text[]) AS finding (id) ON finding.id = business.id::text
+    WHERE business.updated_at < $2
+)";
 
 const EVENTS_WITHOUT_ROWS: &str = "
 SELECT event.aggregate_id,

@@ -25,6 +25,9 @@ pub(crate) struct AuditedService<'a> {
     pub(crate) subscriptions: Vec<(String, String)>,
     /// How long its outbox keeps published events.
     outbox_retention: Duration,
+    /// Retention or a purge may have deleted the events from before this time. `None` if neither has
+    /// ever deleted an event.
+    pub(crate) deleted_before: Option<Timestamp>,
 }
 
 impl<'a> AuditedService<'a> {
@@ -44,7 +47,25 @@ impl<'a> AuditedService<'a> {
                 .await
                 .map_err(|error| operator.context(error))?,
             outbox_retention,
+            deleted_before: sqlx::query_scalar(DELETED_BEFORE)
+                .fetch_optional(db)
+                .await
+                .map_err(|error| operator.context(error))?,
         })
+    }
+
+    /// Explains a finding about an event from before `deleted_before`.
+    ///
+    /// Suppose that the service keeps its events for two days, and the audit expects 14. The events
+    /// of twelve days then look lost. They stay findings, because the database does not know the
+    /// service's setting, and so a real loss of those events would look the same.
+    pub(crate) fn retention_hint(&self) -> String {
+        format!(
+            "Some findings are older than every event of {name}, so the likely cause is retention. The audit \
+             assumes an OUTBOX_RETENTION of {}. If {name} has or had a shorter one, run the audit again with that value.",
+            humantime::format_duration(self.outbox_retention),
+            name = self.name,
+        )
     }
 
     pub(crate) fn context(&self, error: impl Into<OperatorError>) -> OperatorError {
@@ -69,3 +90,9 @@ const HORIZON: &str = "
 SELECT greatest(now() - $1::interval, max((details ->> 'cutoff')::timestamptz)) + $2::interval
 FROM operator_actions
 WHERE command = 'purge'";
+
+/// Retention deletes the oldest events first, so whatever it has deleted is older than what is left.
+const DELETED_BEFORE: &str = "
+SELECT coalesce((SELECT min(published_at) FROM outbox_deliveries), now())
+FROM outbox_retention_watermark
+WHERE stream_sequence > 0";
