@@ -83,6 +83,8 @@ pub trait Repairer: Send + Sync + 'static {
 }
 
 /// Which writes fail while the database lacks changes whose events are published.
+///
+/// This applies once each repair has been tried. Until then, changes pause for all aggregates.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum LossScope {
     /// Only changes of the aggregates that have lost something.
