@@ -28,10 +28,6 @@ use crate::db::{Timestamp, interval, with_db_timeout};
 /// outlast the election of a broker's leader, which often comes with the same fault as a failover.
 const BROKER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How many appends may wait for the barrier inside the application's own transactions. The number
-/// is small even for a large pool, because a pooler may have far fewer connections behind it.
-const MAX_WAITING_APPENDS: u32 = 2;
-
 /// One database epoch.
 pub(super) struct Epoch<'a> {
     pub db: &'a PgPool,
@@ -114,21 +110,17 @@ pub(crate) async fn register(
     loss_scope: LossScope,
     has_repairers: bool,
 ) -> sqlx::Result<()> {
-    // Half of the pool stays free for the reconciler. So with one connection, no append waits.
-    let max_waiting_appends = MAX_WAITING_APPENDS.min(db.options().get_max_connections() / 2);
     sqlx::query(REGISTER)
         .bind(loss_scope == LossScope::AllWrites)
         .bind(has_repairers)
-        .bind(max_waiting_appends as i32)
         .execute(db)
         .await?;
     Ok(())
 }
 
 const REGISTER: &str = "
-    UPDATE outbox_reconciled_epoch
-    SET loss_blocks_all_writes = $1, has_repairers = $2, max_waiting_appends = $3, epoch = coalesce(epoch, '')
-    WHERE (loss_blocks_all_writes, has_repairers, max_waiting_appends) <> ($1, $2, $3) OR epoch IS NULL";
+    UPDATE outbox_reconciled_epoch SET loss_blocks_all_writes = $1, has_repairers = $2, epoch = coalesce(epoch, '')
+    WHERE (loss_blocks_all_writes, has_repairers) <> ($1, $2) OR epoch IS NULL";
 
 const FIRST_COMPARISON: &str = "
     SELECT compared_at, now() < scan_until AS is_scanning FROM outbox_reconciled_epoch WHERE compared_epoch = $1";
