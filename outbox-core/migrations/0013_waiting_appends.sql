@@ -1,17 +1,14 @@
--- How many appends may wait in outbox_write_barrier at once. A service with a small pool lowers the
--- number.
-ALTER TABLE outbox_reconciled_epoch ADD max_waiting_appends int NOT NULL DEFAULT 2;
-
 -- The same check for a transaction that the library has not begun, and so cannot begin again. This
 -- function waits up to ten seconds for the reconciler.
 --
 -- Such a transaction keeps its connection and its locks while it waits. If every append waited:
 --
 -- 1. PostgreSQL restarts, and ten appends wait on the ten connections of the application's pool.
--- 2. The reconciler needs a connection of that pool, and queues behind the other clients.
+-- 2. The application's reads and its repairers get no connection. Behind a pooler, the waiting
+--    appends may also hold every connection that the reconciler could use.
 -- 3. The appends fail and their clients retry, so the barrier stays closed.
 --
--- So only a few appends wait, and the others fail at once.
+-- So only two appends wait, and the others fail at once.
 --
 -- Only release 0.2.0 passes arguments. It waits by itself if it passes an epoch.
 CREATE OR REPLACE FUNCTION outbox_write_barrier(reconciled_epoch text DEFAULT NULL, is_handler boolean DEFAULT false)
@@ -24,7 +21,7 @@ BEGIN
             OR NOT EXISTS (SELECT FROM outbox_reconciled_epoch WHERE epoch <> database_epoch());
         -- Each place is an advisory lock. It ends with the transaction, so it also works through a
         -- pooler. The table's oid keeps the outboxes of different schemas apart.
-        FOR place IN 1..(SELECT max_waiting_appends FROM outbox_reconciled_epoch) LOOP
+        FOR place IN 1..2 LOOP
             EXIT WHEN has_place;
             has_place := pg_try_advisory_xact_lock('outbox_reconciled_epoch'::regclass::int, place);
         END LOOP;

@@ -21,6 +21,7 @@ use crate::config::{
 };
 use crate::consumer::releases::Registrations;
 use crate::consumer::{Consumer, Handlers, Subscription};
+use crate::db::background_pool;
 use crate::db::migrate::{ensure_migrated, migrations};
 use crate::db::preflight::{SetupError, preflight};
 use crate::db::with_db_timeout;
@@ -64,8 +65,9 @@ pub struct RuntimeConfig {
     /// How long the outbox and the inbox keep the rows of finished work.
     pub retention: RetentionConfig,
     /// A separate pool for the relay and the periodic tasks, so that they still get a connection
-    /// when the handlers have taken all the others. Two connections are enough. With `None`, these
-    /// tasks use the outbox's pool.
+    /// when requests and handlers have taken all the others. Two connections are enough. With
+    /// `None`, [`Runtime::run`] opens such a pool itself, with the hooks and the current connect
+    /// options of the outbox's pool.
     pub background_pool: Option<PgPool>,
     /// Your own tables from which retention should delete old rows too.
     pub tables: Vec<Table>,
@@ -187,12 +189,22 @@ impl Runtime {
     /// # Panics
     /// Panics if one of the runtime's own tasks panics. A panic in your handler fails only the
     /// event that was being handled.
-    pub async fn run(self, shutdown: CancellationToken) -> Result<(), SetupError> {
-        with_db_timeout(preflight(&self.outbox.db, self.stream.as_ref())).await?;
-        self.register().await?;
+    pub async fn run(mut self, shutdown: CancellationToken) -> Result<(), SetupError> {
         let stop = shutdown.child_token();
-        let mut tasks: JoinSet<&'static str> = self
-            .into_tasks(&stop)?
+        let mut tasks = Vec::new();
+        // The start uses the derived pool too, because clients may be retrying already.
+        let mut db = self.outbox.db.clone();
+        if self.config.background_pool.is_none() {
+            let derived = background_pool::derive(&db);
+            let follow = background_pool::follow(db, derived.clone());
+            tasks.push(loop_task("background pool", follow.boxed(), &stop));
+            self.config.background_pool = Some(derived.clone());
+            db = derived;
+        }
+        with_db_timeout(preflight(&db, self.stream.as_ref())).await?;
+        self.register_in(&db).await?;
+        tasks.extend(self.into_tasks(&stop)?);
+        let mut tasks: JoinSet<&'static str> = tasks
             .into_iter()
             .map(|(name, task)| task.map(move |()| name))
             .collect();
@@ -209,7 +221,10 @@ impl Runtime {
     /// Checks that the migrations have run, and records what the service publishes and consumes.
     #[doc(hidden)]
     pub async fn register(&self) -> Result<(), SetupError> {
-        let db = &self.outbox.db;
+        self.register_in(&self.outbox.db).await
+    }
+
+    async fn register_in(&self, db: &PgPool) -> Result<(), SetupError> {
         with_db_timeout(async {
             ensure_migrated(db, &migrations()).await?;
             if let Some(stream) = &self.stream {
@@ -227,6 +242,7 @@ impl Runtime {
 
     /// Returns the tasks that [`run`](Self::run) would start, for a program that supervises its
     /// tasks itself. Call [`preflight`] and [`register`](Self::register) first, as `run` does.
+    /// Without a `background_pool`, all tasks use the outbox's pool.
     #[doc(hidden)]
     pub fn into_tasks(
         self,
@@ -318,16 +334,7 @@ impl Runtime {
             tasks.push(("consumer", consume.boxed()));
         }
 
-        let mut add_loop = |name, work: BoxFuture<'static, ()>| {
-            tasks.push((
-                name,
-                shutdown
-                    .clone()
-                    .run_until_cancelled_owned(work)
-                    .map(drop)
-                    .boxed(),
-            ));
-        };
+        let mut add_loop = |name, work| tasks.push(loop_task(name, work, shutdown));
         if !config.skip_maintenance {
             let mut retention = Retention::new(background.db.clone(), &config.retention);
             for table in config.tables {
@@ -345,6 +352,16 @@ impl Runtime {
         );
         Ok(tasks)
     }
+}
+
+/// Makes a task of an endless loop that has no work in flight to finish at the shutdown.
+fn loop_task(
+    name: &'static str,
+    work: BoxFuture<'static, ()>,
+    shutdown: &CancellationToken,
+) -> Task {
+    let until_shutdown = shutdown.clone().run_until_cancelled_owned(work);
+    (name, until_shutdown.map(drop).boxed())
 }
 
 fn relay_task(relay: Relay, mode: RelayMode, shutdown: CancellationToken) -> Task {

@@ -2,6 +2,7 @@
 //! before them, timeouts, the classification of errors, and a batcher that lets concurrent calls
 //! share one commit.
 
+pub(crate) mod background_pool;
 pub(crate) mod batcher;
 pub(crate) mod begin;
 mod error_class;

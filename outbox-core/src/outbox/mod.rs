@@ -430,10 +430,9 @@ impl DerefMut for Transaction {
 /// enough, the function fails with [`WriteRefusal::NotReconciled`], and you should retry the
 /// transaction later.
 ///
-/// Your transaction keeps its connection and its locks during that wait, and the runtime may need
-/// both. So at most two appends wait at once, on no more than half of the runtime's pool, and the
-/// others fail without waiting. An append also fails as soon as another transaction waits for one
-/// of its locks.
+/// Your transaction keeps its connection and its locks during that wait, and others may need
+/// both. So at most two appends wait at once, and the others fail without waiting. An append also
+/// fails as soon as another transaction waits for one of its locks.
 ///
 /// The event and your change must commit together, so passing a plain connection does not compile:
 ///

@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
-use futures::{FutureExt, StreamExt};
+use futures::{FutureExt, StreamExt, TryFutureExt};
 use outbox_core::{Error, Outbox, Runtime, RuntimeConfig, WriteRefusal, append_next};
 use serde_json::json;
 use sqlx::PgPool;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use test_support::things::{TestOutbox, ThingHappened, context, replication, run};
 use test_support::{Nats, Pooler, Postgres, await_rows, eventually};
+use uuid::Uuid;
 
 use super::restore::{await_open_barrier, begin_new_epoch, reconcile};
 use crate::support::Running;
@@ -85,6 +86,49 @@ async fn appends_that_wait_leave_the_reconciler_a_connection_in_a_pool_of_any_si
 async fn clients_that_queue_for_the_row_of_a_waiting_append_do_not_fill_the_pool() {
     let fixture = TestOutbox::new().await;
     assert_writes_go_on(&fixture, pool(&fixture, 10), 1).await;
+}
+
+#[tokio::test]
+async fn the_reconciler_does_not_queue_behind_the_clients_of_the_application() {
+    let fixture = TestOutbox::new().await;
+    let db = pool(&fixture, 1);
+    // This stands for any number of clients ahead in the queue.
+    let _taken = db.acquire().await.unwrap();
+    begin_new_epoch(&fixture).await;
+
+    let running = Running::start(runtime(&fixture, &db));
+    await_open_barrier(&fixture).await;
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn the_runtimes_own_connections_have_the_hooks_and_the_new_password_of_the_application() {
+    let fixture = TestOutbox::new().await;
+    let role = format!("app_{}", Uuid::new_v4().simple());
+    let create = format!("CREATE ROLE {role} LOGIN NOINHERIT PASSWORD 'old' IN ROLE CURRENT_USER");
+    run(&fixture.db, &create).await;
+    let owner = fixture.db.connect_options().get_username().to_owned();
+    let options = replication(&fixture.db).username(&role);
+    let db = PgPoolOptions::new()
+        // Without this hook, the role may read no table.
+        .after_connect(move |connection, _| {
+            let set_role = sqlx::query("SELECT set_config('role', $1, false)").bind(owner.clone());
+            set_role.execute(connection).map_ok(drop).boxed()
+        })
+        .connect_lazy_with(options.clone().password("old"));
+    begin_new_epoch(&fixture).await;
+    let running = Running::start(runtime(&fixture, &db));
+    await_open_barrier(&fixture).await;
+
+    run(&fixture.db, &format!("ALTER ROLE {role} PASSWORD 'new'")).await;
+    db.set_connect_options(options.password("new"));
+    let end_sessions = format!(
+        "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE usename = '{role}'"
+    );
+    run(&fixture.db, &end_sessions).await;
+    begin_new_epoch(&fixture).await;
+    await_open_barrier(&fixture).await;
+    running.stop().await;
 }
 
 #[tokio::test]
