@@ -216,22 +216,23 @@ impl Stack {
     /// Without this assertion, a missing `timeouts::cancel` passes: the harness runs the leftover
     /// timeout after your assertions, and cannot know that its effect is wrong.
     pub async fn assert_no_timeout<E: DomainEvent>(&self, key: impl ToString) {
-        let key = key.to_string();
-        let sql = "SELECT EXISTS (SELECT FROM inbox_timeouts WHERE event_type = $1 AND key = $2)";
-        let query = sqlx::query_scalar(sql).bind(E::TYPE).bind(&key);
-        let is_scheduled = query.fetch_one(&self.db).await;
-        let is_scheduled: bool = or_panic(is_scheduled.context("reading the timeouts"));
-        assert!(
-            !is_scheduled,
-            "the timeout {} is still scheduled for {key}: is a call of timeouts::cancel missing?",
-            E::TYPE
+        or_panic(self.ensure_no_timeout(E::TYPE, &key.to_string()).await);
+    }
+
+    async fn ensure_no_timeout(&self, event_type: &str, key: &str) -> anyhow::Result<()> {
+        let sql = "SELECT FROM inbox_timeouts WHERE event_type = $1 AND key = $2";
+        let query = sqlx::query(sql).bind(event_type).bind(key);
+        ensure!(
+            query.fetch_optional(&self.db).await?.is_none(),
+            "the timeout {event_type} is still scheduled for {key}: is a call of timeouts::cancel missing?"
         );
+        Ok(())
     }
 
     /// Waits until no event is on its way. Fails if one has become a dead letter, or has skipped a
     /// sequence.
     pub(super) async fn wait_until_idle(&self) -> anyhow::Result<()> {
-        let idle = wait_until(WAIT_TIMEOUT, "all work is done", async || {
+        let idle = wait_until(WAIT_TIMEOUT, "the service becomes idle", async || {
             match self.ensure_idle().await {
                 // The events behind a dead letter wait for ever, so we do not wait for them.
                 Err(_) if matches!(self.find_dead_letter().await, Ok(Some(_))) => Ok(()),
