@@ -7,6 +7,9 @@
 //! - `relay.after_ack:5` aborts the process the fifth time.
 //! - `relay.after_ack:5:panic` panics instead.
 //! - `relay.after_ack:5:freeze` stops the process until it receives SIGCONT.
+//!
+//! If `CRASH_POINT_LOG` names a file, the process appends a line with the name of each point that it
+//! reaches. From that file, a test learns where it can crash the process.
 
 /// Aborts the process here if `CRASH_AT` names this point. Without the feature `crash-points`, the
 /// macro expands to nothing.
@@ -32,6 +35,8 @@ macro_rules! crash_point {
 /// panics or freezes on the chosen hit.
 #[cfg(feature = "crash-points")]
 pub fn reached(name: &str) {
+    use std::fs::File;
+    use std::io::Write;
     use std::sync::LazyLock;
     use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -43,6 +48,11 @@ pub fn reached(name: &str) {
         Some((point, hit, parts.next().unwrap_or("abort").to_owned()))
     });
     static HITS: AtomicU32 = AtomicU32::new(0);
+    if let Some(path) = std::env::var_os("CRASH_POINT_LOG") {
+        let log = File::options().create(true).append(true).open(path);
+        let written = log.and_then(|mut log| log.write_all(format!("{name}\n").as_bytes()));
+        assert!(written.is_ok(), "CRASH_POINT_LOG: {written:?}");
+    }
     if let Some((point, hit, action)) = &*CRASH_AT
         && point == name
         && HITS.fetch_add(1, Ordering::SeqCst) + 1 == *hit

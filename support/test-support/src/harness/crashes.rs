@@ -5,10 +5,12 @@
 //! requests pass `outbox.after_append`, but only a crash within the second request shows the bug.
 
 use std::cell::Cell;
+use std::collections::HashMap;
+use std::io::ErrorKind;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
-use anyhow::{bail, ensure};
+use anyhow::ensure;
 use futures::future::try_join_all;
 use rustix::process::Signal;
 use uuid::Uuid;
@@ -17,83 +19,80 @@ use super::Stack;
 use super::failure::report;
 use super::scenario::Scenario;
 
-const CRASH_POINTS: [&str; 12] = [
-    "outbox.after_append",
-    "outbox.after_commit",
-    "relay.after_claim",
-    "relay.after_publish",
-    "relay.after_ack",
-    "relay.after_mark",
-    "consumer.after_fetch",
-    "consumer.after_call",
-    "consumer.after_record",
-    "consumer.after_effect",
-    "consumer.after_commit",
-    "consumer.after_acknowledge",
-];
-
-/// A background task that commits without a pause would otherwise keep the test running for ever.
+/// A background task that commits without a pause would otherwise keep the test running for hours.
 const MAX_PASSES: u32 = 100;
 
-/// Crashes the service at each pass of each point. Afterwards the service of each stack is running
+/// A place at which to abort the service.
+pub(super) struct Crash {
+    point: String,
+    /// 2 for the second time that the service reaches the point.
+    pass: u32,
+}
+
+/// Returns one crash for each time that the service has passed a crash point so far. Call this after
+/// the scenario's first run.
+pub(super) fn plan(stack: &Stack) -> anyhow::Result<Vec<Crash>> {
+    let log = match std::fs::read_to_string(&stack.crash_point_log) {
+        Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
+        log => log?,
+    };
+    let mut passes = HashMap::new();
+    let mut crashes = Vec::new();
+    for point in log.lines() {
+        let pass = passes.entry(point).or_insert(0);
+        *pass += 1;
+        ensure!(
+            *pass <= MAX_PASSES,
+            "the service passes {point} without an end"
+        );
+        crashes.push(Crash {
+            point: point.to_owned(),
+            pass: *pass,
+        });
+    }
+    Ok(crashes)
+}
+
+/// Runs the scenario once for each of `crashes`. Afterwards the service of each stack is running
 /// again, with no crash point set.
-pub(super) async fn crash_at_each_pass(
+pub(super) async fn run_each(
     scenario: &Scenario<impl AsyncFn(&Stack, Uuid)>,
     stacks: &[Stack],
+    crashes: &[Crash],
 ) -> anyhow::Result<()> {
-    // Some points are passed ten times and others never, so each stack takes the next point
-    // whenever it has finished one.
+    // Each stack takes the next crash whenever it has finished one.
     let taken = Cell::new(0);
-    let next_point = || CRASH_POINTS.get(taken.replace(taken.get() + 1));
-    let crashes = try_join_all(stacks.iter().map(async |stack| {
+    let next_crash = || crashes.get(taken.replace(taken.get() + 1));
+    let has_any_crashed = Cell::new(false);
+    try_join_all(stacks.iter().map(async |stack| {
         stack.service.kill().await?;
-        let mut crashes = 0;
-        while let Some(point) = next_point() {
-            crashes += crash_at(scenario, stack, point).await?;
+        while let Some(Crash { point, pass }) = next_crash() {
+            let mut has_crashed = false;
+            let result = run_with_crash(scenario, stack, point, *pass, &mut has_crashed).await;
+            let when = if has_crashed {
+                "after a crash"
+            } else {
+                "before the planned crash"
+            };
+            let circumstances = format!("{when} at {point} (pass {pass})");
+            result.map_err(|error| report(&circumstances, stack, &error))?;
+            if has_crashed {
+                println!("survived a crash at {point} (pass {pass})");
+                has_any_crashed.set(true);
+            }
         }
-        stack.service.restart().await?;
-        anyhow::Ok(crashes)
+        stack.service.restart().await
     }))
     .await?;
     ensure!(
-        crashes.iter().sum::<u32>() > 0,
+        has_any_crashed.get(),
         "the scenario passes no crash point, so it proves nothing: let it change something"
     );
     Ok(())
 }
 
-/// Runs the scenario with a crash at the first pass of `point`, then at the second, and so on.
-/// Returns the number of crashes.
-async fn crash_at(
-    scenario: &Scenario<impl AsyncFn(&Stack, Uuid)>,
-    stack: &Stack,
-    point: &str,
-) -> anyhow::Result<u32> {
-    for pass in 1..=MAX_PASSES {
-        let mut has_crashed = false;
-        let result = run_with_crash(scenario, stack, point, pass, &mut has_crashed).await;
-        if let Err(error) = result {
-            let when = if has_crashed {
-                "after a crash"
-            } else {
-                "before the crash that was planned"
-            };
-            return Err(report(
-                &format!("{when} at {point} (pass {pass})"),
-                stack,
-                &error,
-            ));
-        }
-        if !has_crashed {
-            return Ok(pass - 1);
-        }
-        println!("survived a crash at {point} (pass {pass})");
-    }
-    bail!("the service passes {point} without an end")
-}
-
-/// Leaves the service stopped. `has_crashed` stays false if the scenario passes the point less often
-/// than `pass`, or fails before it gets there.
+/// Leaves the service stopped. `has_crashed` stays false if this run passes the point less often
+/// than the first run did, or fails before it gets there.
 async fn run_with_crash(
     scenario: &Scenario<impl AsyncFn(&Stack, Uuid)>,
     stack: &Stack,
@@ -124,27 +123,4 @@ async fn run_with_crash(
 
 fn is_crash(exit: ExitStatus) -> bool {
     exit.signal() == Some(Signal::ABORT.as_raw())
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use super::*;
-
-    #[test]
-    fn every_crash_point_of_the_library_is_listed_except_those_of_cdc() {
-        let found = std::process::Command::new("grep")
-            .args(["-rhoE", r#"crash_point!\("[^"]+"#, "outbox-core/src"])
-            .current_dir(crate::workspace())
-            .output()
-            .unwrap();
-        let found = String::from_utf8(found.stdout).unwrap();
-        let in_library: BTreeSet<&str> = found
-            .lines()
-            .filter_map(|line| line.strip_prefix("crash_point!(\""))
-            .filter(|point| !point.starts_with("wal."))
-            .collect();
-        assert_eq!(in_library, BTreeSet::from(CRASH_POINTS));
-    }
 }

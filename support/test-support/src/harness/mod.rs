@@ -145,12 +145,13 @@ async fn run_all(stacks: &[Stack], steps: impl AsyncFn(&Stack, Uuid)) -> anyhow:
     let scenario = Scenario::first_run(first, steps)
         .await
         .map_err(|error| report("without any fault", first, &error))?;
+    let crashes = crashes::plan(first)?;
     let repeating = "when a client repeats its requests, even while they still run";
     scenario
         .run_with_repeated_requests(first)
         .await
         .map_err(|error| report(repeating, first, &error))?;
     // The faults come last, because a crash point says more exactly where a bug is.
-    crashes::crash_at_each_pass(&scenario, stacks).await?;
+    crashes::run_each(&scenario, stacks, &crashes).await?;
     faults::inject_each_fault(&scenario, stacks).await
 }

@@ -7,6 +7,7 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -25,7 +26,7 @@ use super::failure::or_panic;
 use super::nats_user::NatsUser;
 use super::producer::Producer;
 use super::{Harness, WAIT_TIMEOUT};
-use crate::{Nats, Proxy, Service, new_database, wait_until};
+use crate::{Nats, Proxy, Service, new_database, new_log, wait_until};
 
 /// With the defaults, the work of a crashed process would wait eight seconds for its successor.
 const SHORT_TIMES: [(&str, &str); 7] = [
@@ -75,6 +76,8 @@ pub struct Stack {
     /// The service's database.
     pub db: PgPool,
     pub(super) repeats_requests: Cell<bool>,
+    /// The file in which the service lists each crash point that it reaches.
+    pub(super) crash_point_log: PathBuf,
     pub(super) to_database: Proxy,
     pub(super) to_broker: Proxy,
     pub(super) nats: Nats,
@@ -105,10 +108,13 @@ impl Stack {
         let database = new_database("service").await?;
         let (database_url, to_database) = Proxy::of(&database).await?;
         let (nats_url, to_broker) = Proxy::of(nats.url()).await?;
+        let crash_point_log = new_log("crash-points")?;
+        let log_path = crash_point_log.display().to_string();
         let mut settings = vec![
             ("DATABASE_URL", &*database_url),
             ("NATS_URL", &*nats_url),
             ("RELAY", "embedded"),
+            ("CRASH_POINT_LOG", &*log_path),
         ];
         if let Some(user) = &user {
             settings.extend([
@@ -126,6 +132,7 @@ impl Stack {
             broker: Broker::connect(nats.url(), "harness").await?,
             repeats_requests: Cell::new(false),
             subscriptions: harness.subscriptions.clone(),
+            crash_point_log,
             producers,
             to_database,
             to_broker,
