@@ -100,7 +100,7 @@ impl Output {
         }
         let mut table = comfy_table::Table::new();
         table
-            .load_preset(comfy_table::presets::NOTHING)
+            .load_style(comfy_table::presets::NOTHING)
             .set_header(headers.iter().map(|name| name.to_uppercase()))
             .add_rows(rows.iter().map(|row| &row.cells));
         for column in table.column_iter_mut() {

@@ -130,7 +130,7 @@ fn copy(from: &Path, to: &Path, fill_in: &impl Fn(&str) -> String) -> anyhow::Re
         std::fs::create_dir_all(target.parent().context("the path has no parent")?)?;
         std::fs::write(&target, fill_in(&std::fs::read_to_string(entry.path())?))?;
         // Scripts such as release.sh must stay executable.
-        std::fs::set_permissions(&target, entry.metadata()?.permissions())?;
+        std::fs::set_permissions(&target, std::fs::metadata(entry.path())?.permissions())?;
     }
     Ok(())
 }

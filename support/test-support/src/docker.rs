@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use rustix::process::Signal;
-use testcontainers::bollard::query_parameters::KillContainerOptions;
+use testcontainers::bollard::query_parameters::{InspectImageOptions, KillContainerOptions};
 use testcontainers::core::client::docker_client_instance;
 use testcontainers::core::{CmdWaitFor, ExecCommand, IntoContainerPort};
 use testcontainers::runners::AsyncRunner;
@@ -39,7 +39,7 @@ impl Image {
         let reference = format!("{}:{}", self.name, self.tag);
         if docker_client_instance()
             .await?
-            .inspect_image(&reference)
+            .inspect_image(&reference, None::<InspectImageOptions>)
             .await
             .is_err()
         {
