@@ -72,15 +72,23 @@ pub(super) fn stored(
     })
 }
 
-/// Parses a raw block of headers, and keeps the first value of each header, as [`received`] does.
-/// Bytes that are not UTF-8 become U+FFFD.
+/// Parses a raw block of headers. Bytes that are not UTF-8 become U+FFFD.
+///
+/// A message must have the same headers as when it is [`received`], or the same event could have two
+/// ids. So this reads line breaks as async-nats does: a line that begins with white space continues
+/// the previous value, and a carriage return within a value becomes a space.
 fn parse_headers(bytes: &[u8]) -> BTreeMap<String, String> {
     let text = String::from_utf8_lossy(bytes);
     let mut headers = BTreeMap::new();
     // The first line is the version of the protocol.
-    for line in text.split("\r\n").skip(1).filter(|line| !line.is_empty()) {
+    let mut lines = text.lines().skip(1).peekable();
+    while let Some(line) = lines.find(|line| !line.is_empty()) {
         let (name, value) = line.split_once(':').unwrap_or((line, ""));
-        let (name, value) = header(name, value.trim());
+        let mut value = value.trim_start().to_owned();
+        while let Some(more) = lines.next_if(|line| line.starts_with(char::is_whitespace)) {
+            value += more;
+        }
+        let (name, value) = header(name, &value.trim_end().replace('\r', " "));
         headers.entry(name).or_insert(value);
     }
     headers
@@ -97,10 +105,12 @@ mod tests {
     #[test]
     fn malformed_headers_are_parsed() {
         let headers = parse_headers(
-            b"NATS/1.0 503 odd\r\na: 1\r\na: 2\r\nno value\r\n:\r\n\xff\0: \xfe \r\n\r\n",
+            b"NATS/1.0 503 odd\r\na: 1\r\na: 2\r\nb: 3\r4\r\n 5\nc: 6\r\nno value\r\n:\r\n\xff\0: \xfe \r\n\r\n",
         );
         let expected = [
             ("a", "1"),
+            ("b", "3 4 5"),
+            ("c", "6"),
             ("no value", ""),
             ("", ""),
             ("\u{fffd}\u{fffd}", "\u{fffd}"),

@@ -111,12 +111,10 @@ impl BrokerArgs {
         .custom_inbox_prefix(inbox_prefix)
         .connection_timeout(self.nats_timeout);
         if let Some(ca) = &self.nats_ca {
-            options = options.add_root_certificates(ca.into()).require_tls(true);
+            options = options.add_root_certificates(ca.into());
         }
         if let (Some(cert), Some(key)) = (&self.nats_cert, &self.nats_key) {
-            options = options
-                .add_client_certificate(cert.into(), key.into())
-                .require_tls(true);
+            options = options.add_client_certificate(cert.into(), key.into());
         }
         if self.nats_tlsfirst {
             options = options.tls_first();

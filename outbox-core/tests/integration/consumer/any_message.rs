@@ -53,6 +53,10 @@ async fn a_message_the_client_cannot_read_is_a_dead_letter() {
             ..valid.clone()
         },
         RawMessage {
+            headers: b"NATS/1.0\r\nce-id: a\rb\r\n\r\n".into(),
+            ..valid.clone()
+        },
+        RawMessage {
             headers: b"NATS/1.0 503\r\n\r\n".into(),
             ..valid.clone()
         },
@@ -66,10 +70,10 @@ async fn a_message_the_client_cannot_read_is_a_dead_letter() {
     malformed::publish(nats, &odd).await;
     eventually(
         WAIT_TIMEOUT,
-        "three are dead letters, and the last took effect",
+        "four are dead letters, and the last took effect",
         async || {
             let found = (inbox.dead_letters().await.len(), inbox.effects(id).await);
-            if found == (3, vec![1]) {
+            if found == (4, vec![1]) {
                 Ok(())
             } else {
                 Err(found)
