@@ -5,7 +5,11 @@ updates:
     directory: /
     schedule: { interval: weekly }
     groups:
-      crates: { patterns: ["*"] }
+      crates:
+        patterns: ["*"]
+        # These are in our API, so a breaking update needs a release of ours. It must not hold the other updates back.
+        exclude-patterns: [async-nats, "axum*", garde, "metrics*", reqwest, "sqlx*", time, tokio-util, tracing, "utoipa*"]
+      metrics: { patterns: ["metrics*"] }
   - package-ecosystem: github-actions
     directory: /
     schedule: { interval: weekly }
