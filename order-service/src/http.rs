@@ -77,7 +77,7 @@ pub fn to_request(
     caller: Caller,
     context: EventContext,
 ) -> Result<Request, Problem> {
-    let key = idempotency_key(headers, caller)?;
+    let key = idempotency_key(headers, &caller)?;
     let order = NewOrder::from(body);
     if let Some(id) = caller.id.filter(|id| *id != order.customer_id) {
         return Err(Problem::new(
@@ -145,7 +145,7 @@ async fn show(
     _: NoParameters,
     id: Result<Path<Uuid>, PathRejection>,
 ) -> Result<Json<Order>, Problem> {
-    find(&db, caller, parse_id(id)?)
+    find(&db, &caller, parse_id(id)?)
         .await?
         .map(Json)
         .ok_or_else(no_such_order)
@@ -153,7 +153,7 @@ async fn show(
 
 /// Reads an order on behalf of `caller`. Another customer's order looks like a missing order, so
 /// that a caller cannot find out which ids exist.
-async fn find(db: &PgPool, caller: Caller, id: Uuid) -> sqlx::Result<Option<Order>> {
+async fn find(db: &PgPool, caller: &Caller, id: Uuid) -> sqlx::Result<Option<Order>> {
     Ok(store::find(db, id)
         .await?
         .filter(|order| caller.may_access(order.customer_id)))
@@ -204,7 +204,7 @@ async fn list(
     }
     let from = match query.after {
         None => Cursor::START,
-        Some(id) => find(&db, caller, id)
+        Some(id) => find(&db, &caller, id)
             .await?
             .map(Cursor::after)
             .ok_or_else(|| Problem::bad_request("after is not a cursor of this list"))?,
@@ -229,7 +229,7 @@ async fn list(
 }
 
 /// Reads the header `Idempotency-Key`, and returns the key in the form in which the key is stored.
-fn idempotency_key(headers: &HeaderMap, caller: Caller) -> Result<Option<String>, Problem> {
+fn idempotency_key(headers: &HeaderMap, caller: &Caller) -> Result<Option<String>, Problem> {
     match single(headers, &IDEMPOTENCY_KEY)? {
         Some(key) if !is_visible_ascii(key, 255) => Err(Problem::bad_request(
             "the Idempotency-Key must be 1 to 255 visible ASCII characters",

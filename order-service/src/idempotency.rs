@@ -66,12 +66,7 @@ pub(crate) async fn claim(
 /// Tells retention, the background task that deletes old rows, to delete the keys that are older
 /// than `age`. A request that is repeated later than that places a new order.
 pub(crate) fn old_keys(age: Duration) -> Table {
-    Table {
-        name: "idempotency_keys",
-        since: "created_at",
-        delete: DELETE_OLD_KEYS,
-        age,
-    }
+    Table::new("idempotency_keys", "created_at", DELETE_OLD_KEYS, age)
 }
 
 /// Deletes up to `$2` keys that are older than `$1`. `SKIP LOCKED` passes over the keys that a

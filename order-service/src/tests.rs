@@ -110,7 +110,7 @@ async fn two_payments_in_one_commit_pay_their_order_once() {
         inbox.deliver("other", 1, &captured)
     );
     assert_eq!(outcomes.unwrap(), (Outcome::Applied, Outcome::Applied));
-    cancel_order(&outbox, request.id, Caller { id: None }, &request.context)
+    cancel_order(&outbox, request.id, Caller::new(None), &request.context)
         .await
         .unwrap();
 

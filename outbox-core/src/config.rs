@@ -211,6 +211,7 @@ impl Default for RetentionConfig {
 
 /// A table whose old rows retention removes.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct Table {
     /// The table's name.
     pub name: &'static str,
@@ -221,6 +222,23 @@ pub struct Table {
     pub delete: &'static str,
     /// How long a row stays.
     pub age: Duration,
+}
+
+impl Table {
+    /// Describes a table. The arguments become the fields of the same names.
+    pub fn new(
+        name: &'static str,
+        since: &'static str,
+        delete: &'static str,
+        age: Duration,
+    ) -> Self {
+        Self {
+            name,
+            since,
+            delete,
+            age,
+        }
+    }
 }
 
 /// The longest pause of a loop after a failure. However long an outage lasts, the relay and the

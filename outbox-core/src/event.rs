@@ -175,8 +175,10 @@ impl EventContext {
     }
 }
 
-/// An event whose attributes are parsed, but whose payload is still raw JSON.
+/// An event whose attributes are parsed, but whose payload is still raw JSON. If a test needs one,
+/// call [`testing::envelope`](crate::testing::envelope), and then change the fields that matter.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Envelope {
     /// The event's id, which is the same in every delivery of the event. For a CloudEvent of a
     /// producer that does not use this library, the id is a hash of that event's source and id.

@@ -280,6 +280,7 @@ pub type BoxError = Box<dyn Error + Send + Sync>;
 /// }
 /// ```
 #[derive(Debug)]
+#[non_exhaustive]
 pub enum HandlerError {
     /// The event or your code may be at fault. The failure counts as an attempt, as a panic does,
     /// and after the last attempt the event becomes a dead letter.

@@ -18,6 +18,7 @@ use std::time::Duration;
 /// What has become of a message. Every outcome is committed in the database, so you may acknowledge
 /// the message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Outcome {
     /// This delivery has applied the event.
     Applied,

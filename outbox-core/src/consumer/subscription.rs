@@ -63,6 +63,7 @@ pub struct Subscription {
 /// event's sequence. For example, if events 1 and 2 of order 42 are older than the start, your
 /// handlers get event 3 first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Start {
     /// Start with the first event of the stream. The subscription needs every event, so if the
     /// stream has already removed some, a data-loss incident is opened.
@@ -78,6 +79,7 @@ pub enum Start {
 /// How far a subscription has come with an event: see [`Subscription::progress_of`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, sqlx::Type)]
 #[sqlx(type_name = "text", rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum Progress {
     /// The event has not arrived yet, is in flight, or is parked.
     Open,

@@ -86,6 +86,7 @@ pub trait Repairer: Send + Sync + 'static {
 ///
 /// This applies once each repair has been tried. Until then, changes pause for all aggregates.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum LossScope {
     /// Only changes of the aggregates that have lost something.
     #[default]

@@ -12,6 +12,7 @@ pub const TRACE: &str = "trace";
 
 /// How an exporter joins spans to the trace of their cause.
 #[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
 pub struct TraceLink {
     /// Makes the span a part of the trace of this `traceparent`.
     pub join: fn(&Span, traceparent: &str),
@@ -29,6 +30,11 @@ impl Default for TraceLink {
 }
 
 impl TraceLink {
+    /// Creates a link from the two functions of your exporter.
+    pub fn new(join: fn(&Span, &str), traceparent: fn(&Span) -> Option<String>) -> Self {
+        Self { join, traceparent }
+    }
+
     pub(crate) fn caused_by(self, span: Span, traceparent: Option<&str>) -> Span {
         if let Some(traceparent) = traceparent.filter(|_| !span.is_disabled()) {
             (self.join)(&span, traceparent);

@@ -1,25 +1,19 @@
 //! The wire form of events, seen from outside the crate.
 
-use bytes::Bytes;
 use outbox_core::nats::WireError;
-use outbox_core::{AggregateId, Envelope, EventContext};
+use outbox_core::{Envelope, EventContext, testing};
+use serde_json::json;
+use test_support::things::ThingHappened;
 use uuid::Uuid;
 
 fn envelope() -> Envelope {
     let mut context = EventContext::new("käse \"50%\"").with_traceparent(Some("00-1-2-01".into()));
     context.extensions.insert("tenantid".into(), "ä b".into());
-    Envelope {
-        id: Uuid::now_v7(),
-        source: "/tests".into(),
-        event_type: "ThingHappened".into(),
-        version: 3,
-        aggregate: AggregateId::new("thing", Uuid::now_v7()),
-        sequence: 7,
-        time: "2026-01-02T03:04:05.000006Z".into(),
-        context,
-        attributes: Default::default(),
-        payload: Bytes::from_static(b"{}"),
-    }
+    let mut envelope = testing::envelope(Uuid::now_v7(), 7, &ThingHappened(json!({}))).unwrap();
+    envelope.version = 3;
+    envelope.time = "2026-01-02T03:04:05.000006Z".into();
+    envelope.context = context;
+    envelope
 }
 
 #[test]
@@ -28,13 +22,9 @@ fn an_event_reads_back_as_it_was_written() {
     let message = written.to_message("things").unwrap();
     assert_eq!(message.subject, "things.ThingHappened");
     assert_eq!(message.headers["ce-sequence"], "0000000000000000007");
-    assert_eq!(
-        Envelope {
-            attributes: Default::default(),
-            ..Envelope::read(&message).unwrap()
-        },
-        written
-    );
+    let mut read = Envelope::read(&message).unwrap();
+    read.attributes.clear();
+    assert_eq!(read, written);
 }
 
 #[test]
@@ -55,10 +45,8 @@ fn header_values_are_visible_ascii_on_the_wire() {
 #[test]
 fn a_type_that_cannot_be_part_of_a_subject_is_refused() {
     for event_type in ["", "a b", "*", ">", "naïve", "a\0"] {
-        let event = Envelope {
-            event_type: event_type.into(),
-            ..envelope()
-        };
+        let mut event = envelope();
+        event.event_type = event_type.into();
         assert!(
             matches!(event.to_message("things"), Err(WireError::Subject(refused)) if refused == event_type)
         );

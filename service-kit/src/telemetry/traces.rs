@@ -94,7 +94,7 @@ impl opentelemetry_sdk::trace::SpanExporter for LoggingExporter {
 
 /// How relay and consumer join their spans to traces.
 pub fn trace_link() -> TraceLink {
-    TraceLink { join, traceparent }
+    TraceLink::new(join, traceparent)
 }
 
 /// Makes `span` a part of the trace of its cause, and links it to its cause.

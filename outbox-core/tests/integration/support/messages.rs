@@ -1,24 +1,17 @@
 //! Messages as a relay would publish them.
 
 use outbox_core::nats::WireMessage;
-use outbox_core::{AggregateId, Envelope};
+use outbox_core::testing::envelope;
 use serde_json::{Value, json};
-use test_support::things::context;
+use test_support::things::{ThingHappened, context};
 use uuid::Uuid;
 
 pub fn message_with(id: Uuid, aggregate: Uuid, sequence: i64, payload: Value) -> WireMessage {
-    let envelope = Envelope {
-        id,
-        source: "/things".into(),
-        event_type: "ThingHappened".into(),
-        version: 1,
-        aggregate: AggregateId::new("thing", aggregate),
-        sequence,
-        time: "2026-01-02T03:04:05Z".into(),
-        context: context(),
-        attributes: Default::default(),
-        payload: payload.to_string().into(),
-    };
+    let mut envelope = envelope(aggregate, sequence, &ThingHappened(payload)).unwrap();
+    envelope.id = id;
+    envelope.source = "/things".into();
+    envelope.time = "2026-01-02T03:04:05Z".into();
+    envelope.context = context();
     envelope.to_message("things").unwrap()
 }
 

@@ -13,16 +13,22 @@ use super::headers::single;
 use super::problem::Problem;
 
 /// Extracts the authenticated caller.
-#[derive(Debug, Clone, Copy, FromRequestParts)]
+#[derive(Debug, Clone, FromRequestParts)]
 #[from_request(via(Extension))]
+#[non_exhaustive]
 pub struct Caller {
     /// The token's subject, hashed (UUIDv5) unless it is a UUID. `None` if authentication is off.
     pub id: Option<Uuid>,
 }
 
 impl Caller {
+    /// Creates a caller, for example for a test. `None` stands for a service without authentication.
+    pub fn new(id: Option<Uuid>) -> Self {
+        Self { id }
+    }
+
     /// Returns true if the caller is `owner`, or authentication is off.
-    pub fn may_access(self, owner: impl Into<Option<Uuid>>) -> bool {
+    pub fn may_access(&self, owner: impl Into<Option<Uuid>>) -> bool {
         self.id.is_none() || self.id == owner.into()
     }
 }
@@ -54,6 +60,6 @@ pub async fn authenticate(
                 .unwrap_or_else(|_| Uuid::new_v5(&Uuid::NAMESPACE_OID, subject.as_bytes())),
         );
     }
-    request.extensions_mut().insert(Caller { id });
+    request.extensions_mut().insert(Caller::new(id));
     Ok(request)
 }

@@ -14,9 +14,10 @@ use std::time::Duration;
 
 use outbox_core::config::StreamConfig;
 use outbox_core::nats::{MESSAGE_ID, OutboxStream};
-use outbox_core::{AggregateId, Broker, Envelope, EventContext, StreamSpec};
+use outbox_core::{Broker, StreamSpec, testing};
 use serde_json::json;
 use test_support::Nats;
+use test_support::things::ThingHappened;
 use uuid::Uuid;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,18 +33,12 @@ async fn publish_sample_taken(nats: &Nats, event: Uuid, sample: Uuid) -> anyhow:
     };
     let stream = OutboxStream::new(broker, name, StreamConfig::default(), WAIT_TIMEOUT);
     stream.ensure().await?;
-    let envelope = Envelope {
-        id: event,
-        source: "/sample-service".to_owned(),
-        event_type: "SampleTaken".to_owned(),
-        version: 1,
-        aggregate: AggregateId::new("sample", sample),
-        sequence: 1,
-        time: String::new(),
-        context: EventContext::new("a-test"),
-        attributes: Default::default(),
-        payload: json!({"sample_id": sample}).to_string().into(),
-    };
+    let payload = ThingHappened(json!({"sample_id": sample}));
+    let mut envelope = testing::envelope(sample, 1, &payload)?;
+    envelope.id = event;
+    envelope.source = "/sample-service".to_owned();
+    envelope.event_type = "SampleTaken".to_owned();
+    envelope.aggregate.kind = "sample".to_owned();
     let mut message = envelope.to_message("samples")?;
     // Bypass the broker's deduplication.
     message

@@ -1,6 +1,6 @@
 //! One kind of event: an example, and the schema of its type.
 
-use outbox_core::{AggregateId, DomainEvent, Envelope, EventContext, StreamSpec};
+use outbox_core::{DomainEvent, Envelope, EventContext, StreamSpec, testing};
 use serde_json::{Value, json};
 use utoipa::ToSchema;
 use uuid::uuid;
@@ -19,6 +19,8 @@ pub struct Event {
     pub(crate) golden: Value,
     /// Its own schema and those that it refers to, by name.
     pub(crate) schemas: Vec<(String, Value)>,
+    /// The example as the first event of an aggregate.
+    envelope: Envelope,
 }
 
 impl Event {
@@ -40,6 +42,7 @@ impl Event {
             .map(|(name, schema)| (name, json!(schema)))
             .collect();
         let payload = json!(example);
+        let key = uuid!("0199c0de-0000-7000-8000-000000000001");
         Self {
             name,
             kind: E::TYPE,
@@ -48,28 +51,19 @@ impl Event {
             payload,
             golden,
             schemas,
+            envelope: testing::envelope(key, 1, example).unwrap(),
         }
     }
 
     /// The headers with which the relay sends the example.
     pub(crate) fn headers(&self, stream: &StreamSpec) -> Value {
-        let envelope = Envelope {
-            id: uuid!("0199c0de-0000-7000-8000-00000000000e"),
-            source: stream.source.clone(),
-            event_type: self.kind.to_owned(),
-            version: self.version,
-            aggregate: AggregateId::new(
-                self.aggregate,
-                uuid!("0199c0de-0000-7000-8000-000000000001"),
-            ),
-            sequence: 1,
-            time: "2026-11-30T18:13:53.477843Z".to_owned(),
-            context: EventContext::new("0199c0de-0000-7000-8000-00000000000c").with_traceparent(
-                Some("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".to_owned()),
-            ),
-            attributes: Default::default(),
-            payload: self.payload.to_string().into(),
-        };
+        let traceparent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+        let mut envelope = self.envelope.clone();
+        envelope.id = uuid!("0199c0de-0000-7000-8000-00000000000e");
+        envelope.source = stream.source.clone();
+        envelope.time = "2026-11-30T18:13:53.477843Z".to_owned();
+        envelope.context = EventContext::new("0199c0de-0000-7000-8000-00000000000c")
+            .with_traceparent(Some(traceparent.to_owned()));
         json!(envelope.to_message(&stream.subject_prefix).unwrap().headers)
     }
 
