@@ -5,6 +5,7 @@
 
 use std::any::Any;
 use std::error::Error;
+use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,6 +15,7 @@ use crate::consumer::database_epoch::{EarlierCalls, EpochSource};
 use crate::db::DbErrorClass;
 use crate::event::Envelope;
 use crate::outbox::{Transaction, ensure_open};
+use crate::telemetry::health::error_chain;
 
 /// How long the default `handle_batch` lets one event take in a transaction that several events
 /// share. A slower event would hold up the others, so the batch fails, and each event gets a
@@ -278,6 +280,9 @@ pub type BoxError = Box<dyn Error + Send + Sync>;
 ///         _ => HandlerError::Reject(problem),
 ///     }
 /// }
+///
+/// assert_eq!(classify(503).to_string(), "unavailable: the carrier responds with 503");
+/// assert_eq!(classify(400).to_string(), "rejected: the carrier responds with 400");
 /// ```
 #[derive(Debug)]
 #[non_exhaustive]
@@ -298,6 +303,21 @@ pub enum HandlerError {
     RetryAfter(Duration, BoxError),
     /// The event can never succeed, so the event becomes a dead letter with this reason.
     Reject(String),
+}
+
+/// Prints the reason with all of its causes. You cannot walk the causes yourself with
+/// [`Error::source`], because a type to which `?` converts every error cannot be an `Error` itself.
+impl fmt::Display for HandlerError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Retry(cause) => write!(f, "failed: {}", error_chain(&**cause)),
+            Self::Unavailable(cause) => write!(f, "unavailable: {}", error_chain(&**cause)),
+            Self::RetryAfter(delay, cause) => {
+                write!(f, "unavailable for {delay:?}: {}", error_chain(&**cause))
+            }
+            Self::Reject(reason) => write!(f, "rejected: {reason}"),
+        }
+    }
 }
 
 impl<E: Into<BoxError> + 'static> From<E> for HandlerError {
