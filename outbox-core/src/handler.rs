@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use crate::consumer::database_epoch::{EarlierCalls, EpochSource};
 use crate::db::DbErrorClass;
 use crate::event::Envelope;
-use crate::outbox::{Transaction, ensure_open};
+use crate::outbox::{self, Transaction, ensure_open};
 use crate::telemetry::health::error_chain;
 
 /// How long the default `handle_batch` lets one event take in a transaction that several events
@@ -60,7 +60,7 @@ impl<E> Received<E> {
     /// # Errors
     /// Fails if the database cannot be reached. Return the error from `call`, so that the consumer
     /// retries the event.
-    pub async fn earlier_calls(&self) -> sqlx::Result<EarlierCalls> {
+    pub async fn earlier_calls(&self) -> Result<EarlierCalls, outbox::Error> {
         let Some(EpochSource {
             cache,
             database_epoch,
@@ -70,9 +70,9 @@ impl<E> Received<E> {
                 until: Instant::now(),
             });
         };
-        cache
+        Ok(cache
             .earlier_calls(self.envelope.appended_at(), database_epoch.as_deref())
-            .await
+            .await?)
     }
 }
 

@@ -70,9 +70,9 @@ impl TestInbox {
     }
 
     /// The errors of the parked events, and the reasons of the dead letters.
-    pub async fn errors(&self) -> sqlx::Result<Vec<String>> {
+    pub async fn errors(&self) -> anyhow::Result<Vec<String>> {
         let sql = "SELECT last_error FROM parked_events WHERE last_error IS NOT NULL UNION ALL SELECT reason FROM dead_letters";
-        sqlx::query_scalar(sql).fetch_all(&self.db).await
+        Ok(sqlx::query_scalar(sql).fetch_all(&self.db).await?)
     }
 }
 

@@ -144,7 +144,7 @@ pub enum Cancellation {
 pub async fn cancel<E: DomainEvent>(
     tx: &mut Transaction,
     key: impl ToString,
-) -> sqlx::Result<Cancellation> {
+) -> Result<Cancellation, Error> {
     let deleted = sqlx::query(
         "DELETE FROM inbox_timeouts WHERE event_type = $1 AND key = $2 AND NOT is_started",
     )

@@ -55,7 +55,7 @@ impl Monitor {
         shutdown.run_until_cancelled(work).await;
     }
 
-    pub async fn run_once(&self) -> sqlx::Result<()> {
+    pub async fn run_once(&self) -> Result<(), outbox_core::Error> {
         // The warning depends on the API key, and a key in a file can change while the service
         // runs.
         self.show_gateway_warning();
@@ -77,7 +77,7 @@ impl Monitor {
     /// The service does not refund such a charge, because a retry of the event can still pay the
     /// order. Nothing removes the mark, so the alert lasts until the payment replaces the intent, or
     /// until an operator writes the intent off.
-    async fn mark_dead_letters(&self) -> sqlx::Result<()> {
+    async fn mark_dead_letters(&self) -> Result<(), outbox_core::Error> {
         let db = &self.state.db;
         // Nearly every intent is replaced by its payment within a second. The query leaves such
         // young intents out, so it usually finds nothing.

@@ -13,6 +13,7 @@ use uuid::Uuid;
 use crate::db::{Timestamp, column};
 use crate::event::{AggregateId, StreamSpec};
 use crate::nats::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
+use crate::outbox::Error;
 
 /// Which stream a consumer reads, and under which name.
 ///
@@ -193,8 +194,8 @@ impl Subscription {
         &self,
         db: impl PgExecutor<'_>,
         events: &[(Uuid, AggregateId, i64)],
-    ) -> sqlx::Result<Vec<Progress>> {
-        sqlx::query_scalar(PROGRESS)
+    ) -> Result<Vec<Progress>, Error> {
+        Ok(sqlx::query_scalar(PROGRESS)
             .bind(&self.durable)
             .bind(&self.stream.source)
             .bind(column(events, |(id, _, _)| *id))
@@ -202,7 +203,7 @@ impl Subscription {
             .bind(column(events, |(_, aggregate, _)| &aggregate.key))
             .bind(column(events, |(_, _, sequence)| *sequence))
             .fetch_all(db)
-            .await
+            .await?)
     }
 
     pub(crate) async fn info(&self, broker: &Broker) -> Result<consumer::Info, BrokerError> {

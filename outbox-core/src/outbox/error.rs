@@ -1,10 +1,11 @@
-//! The one error of beginning a transaction, appending to it and committing it.
+//! The one error of all that a route or a handler asks the library to do in the database.
 
 use crate::db::{DbErrorClass, WriteRefusal};
 use crate::nats::wire::WireError;
 
-/// Why a transaction could not begin, append an event or commit. After any of these errors, drop
-/// the transaction, so that your change does not commit without its event.
+/// Why the library could not do something in your database, such as begin a transaction, append an
+/// event or cancel a timeout. If a transaction is open, drop it after any of these errors, so that
+/// your change does not commit without its event.
 ///
 /// `?` converts the `sqlx::Error` of your own statements too, so a function that changes a row and
 /// appends an event needs only this type.
@@ -25,7 +26,7 @@ pub enum Error {
     /// A statement or the connection failed. This includes a sequence that the aggregate already
     /// has, which violates a unique constraint. A connection on which the database has stopped
     /// responding gives an I/O error of the kind `TimedOut`.
-    #[error("the transaction failed")]
+    #[error("a request to the database failed")]
     Database(#[source] sqlx::Error),
     /// The aggregate's type or key is empty, has more than 255 bytes, or has a control character.
     #[error("aggregate type and key must be 1 to 255 bytes without control characters")]

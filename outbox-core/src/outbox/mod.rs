@@ -339,12 +339,12 @@ impl Transaction {
     /// use this method to learn what the handler decided the first time.
     ///
     /// # Errors
-    /// The database cannot be read, or the stored payload is not an `E`.
+    /// [`Error::Database`] if the database cannot be read, or if the stored payload is not an `E`.
     pub async fn find_event<E: DomainEvent + DeserializeOwned + Send + Unpin + 'static>(
         &mut self,
         key: impl ToString,
         sequence: i64,
-    ) -> sqlx::Result<Option<E>> {
+    ) -> Result<Option<E>, Error> {
         let found: Option<Json<E>> = sqlx::query_scalar(FIND_EVENT)
             .bind(E::AGGREGATE)
             .bind(key.to_string())
