@@ -43,7 +43,7 @@ pub mod timeouts;
 pub use crate::consumer::database_epoch::EarlierCalls;
 pub use crate::consumer::handlers::Handlers;
 pub use crate::consumer::limits::CallLimits;
-pub use crate::consumer::step::{ConsumerError, Outcome};
+pub use crate::consumer::step::Outcome;
 pub use crate::consumer::subscription::{Progress, Start, Subscription};
 pub use crate::db::WriteRefusal;
 pub use crate::db::migrate::migrate;

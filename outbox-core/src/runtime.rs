@@ -75,10 +75,12 @@ pub struct RuntimeConfig {
     pub loss_scope: LossScope,
     /// Leaves retention and the reconciliation of the outbox to another process. Set this in a
     /// separate relay whose database role may not insert or delete events.
+    #[doc(hidden)]
     pub skip_maintenance: bool,
     /// Makes the runtime wait until the stream exists, and ignore [`stream`](Self::stream). Set
     /// this in a separate relay, so that only the service's settings decide how the stream is
     /// created.
+    #[doc(hidden)]
     pub skip_stream_creation: bool,
 }
 

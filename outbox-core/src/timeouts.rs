@@ -56,7 +56,7 @@ use uuid::Uuid;
 use crate::config::{ConfigError, ConsumerConfig};
 use crate::consumer::database_epoch::EpochSource;
 use crate::consumer::handlers::{CallResult, ErasedHandler, HandlerFuture};
-use crate::consumer::{Consumer, ConsumerError, Handlers, Subscription};
+use crate::consumer::{Consumer, Handlers, Subscription};
 use crate::db::{begin_indexed, interval, with_db_timeout};
 use crate::event::{AggregateId, CAUSED_BY_MESSAGE, DomainEvent, Envelope};
 use crate::nats::wire::UNORDERED_PREFIX;
@@ -203,10 +203,11 @@ impl Dispatcher {
         })
     }
 
-    /// Processes one batch of due timeouts, and returns the number of processed timeouts.
-    pub async fn run_once(&self) -> Result<usize, ConsumerError> {
+    /// Processes one batch of due timeouts, and returns the number of processed timeouts. Call this
+    /// in a test, in place of running a [`Runtime`](crate::Runtime). Fails if the database fails.
+    pub async fn run_once(&self) -> anyhow::Result<usize> {
         self.park_due().await?;
-        self.consumer.deliver_parked().await
+        Ok(self.consumer.deliver_parked().await?)
     }
 
     pub(crate) async fn run(self, shutdown: CancellationToken) {

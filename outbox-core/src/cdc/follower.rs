@@ -43,9 +43,7 @@ const TAKEOVER_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct WalConfig {
-    /// How to connect to the outbox's database with a role that may replicate. To rotate the
-    /// password, send new options, which the relay uses for its next connection.
-    pub replication: watch::Sender<PgConnectOptions>,
+    replication: watch::Sender<PgConnectOptions>,
     /// How old an unmarked event must be before polling takes it. Until then, the event is left to
     /// the relay that reads the WAL.
     pub fallback_delay: Duration,
@@ -55,13 +53,20 @@ pub struct WalConfig {
 }
 
 impl WalConfig {
-    /// Reads the WAL through `replication`, with defaults for everything else.
+    /// Reads the WAL through `replication`, which connects to the outbox's database with a role that
+    /// may replicate. Everything else has its default.
     pub fn new(replication: PgConnectOptions) -> Self {
         Self {
             replication: watch::Sender::new(replication),
             fallback_delay: Duration::from_secs(2),
             max_retained_bytes: 1 << 30,
         }
+    }
+
+    /// Replaces the options with which the relay makes its next connection. All clones of a
+    /// `WalConfig` share the options, so keep a clone if you rotate the password.
+    pub fn set_connect_options(&self, replication: PgConnectOptions) {
+        self.replication.send_replace(replication);
     }
 }
 

@@ -180,6 +180,7 @@ impl Subscription {
     /// Returns two numbers: the messages that the broker has not delivered yet, and the messages
     /// that are delivered but not acknowledged. Parked events are in neither number, because they
     /// are acknowledged.
+    #[doc(hidden)]
     pub async fn lag(&self, broker: &Broker) -> Result<(u64, u64), BrokerError> {
         let info = self.info(broker).await?;
         Ok((info.num_pending, info.num_ack_pending as u64))

@@ -108,8 +108,8 @@ impl RelayArgs {
             ));
         }
         let mut wal = WalConfig::new(settings.options().clone());
-        let replication = wal.replication.clone();
-        settings.watch(move |options| drop(replication.send_replace(options)));
+        let shared = wal.clone();
+        settings.watch(move |options| shared.set_connect_options(options));
         wal.fallback_delay = self.cdc_fallback_delay;
         Ok(RelayMode::Cdc(Box::new(wal)))
     }
