@@ -90,7 +90,7 @@ impl BrokerStatus {
     ) -> Self {
         let mut status = Self::default();
         if let Err(error) = broker.connected().await {
-            status.errors.push(error_chain(&error));
+            status.errors.push(OperatorError::from(error).to_string());
             return status;
         }
         if !broker.is_connected() {

@@ -16,7 +16,7 @@ pub enum StartError {
     #[error("{}", with_variables(.0))]
     Contradiction(#[from] ConfigError),
     /// `NATS_URL` cannot be used.
-    #[error(transparent)]
+    #[error("NATS_URL: {0}")]
     Broker(#[from] BrokerError),
     /// A setting has a value that cannot be used.
     #[error("{setting}: {problem}")]

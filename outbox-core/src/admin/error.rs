@@ -37,7 +37,7 @@ pub enum OperatorError {
         service: String,
     },
     /// The broker is unreachable, or it refused a request.
-    #[error(transparent)]
+    #[error("{}", broker_problem(.0))]
     Broker(#[from] BrokerError),
     /// No service has migrated this database.
     #[error("the database has no outbox")]
@@ -105,5 +105,13 @@ fn reason(error: &sqlx::Error) -> String {
         },
         sqlx::Error::PoolTimedOut => "no connection in time".to_owned(),
         error => error_chain(error),
+    }
+}
+
+/// Names the setting, because a command most often finds no broker when that setting is missing.
+fn broker_problem(error: &BrokerError) -> String {
+    match error {
+        BrokerError::NotConnected { .. } => format!("NATS_URL: {error}"),
+        _ => error.to_string(),
     }
 }

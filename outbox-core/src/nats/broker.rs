@@ -48,10 +48,10 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 pub enum BrokerError {
     /// The broker's address is invalid, or needs TLS that the application has not set up, so a
     /// retry cannot help.
-    #[error("NATS_URL: {0}")]
+    #[error("{0}")]
     Setting(#[source] Box<dyn Error + Send + Sync>),
-    /// None of the servers in `NATS_URL` accepts a connection.
-    #[error("NATS_URL: no connection to {servers}: {reason}")]
+    /// None of the broker's servers accepts a connection.
+    #[error("no connection to {servers}: {reason}")]
     NotConnected {
         /// The servers' hosts and ports.
         servers: Arc<str>,
@@ -360,7 +360,7 @@ fn servers(url: &str) -> Result<Vec<ServerAddr>, BrokerError> {
             .is_some_and(|(login, _)| login.contains(['/', '?', '#']))
     });
     if has_unescaped_password {
-        let advice = "the password seems to contain /, ? or #: write these as %2F, %3F and %23, or use NATS_PASSWORD";
+        let advice = "the password seems to contain /, ? or #: write these as %2F, %3F and %23";
         return Err(BrokerError::Setting(advice.into()));
     }
     let servers = url
