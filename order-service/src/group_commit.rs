@@ -9,6 +9,9 @@
 //!
 //! To remove group commit, delete this file, the setting in `config.rs`, and the one `match` on that
 //! setting in `lib.rs`.
+//!
+//! `Batcher` and `DbErrorClass` are internals of outbox-core, which any release may change. So if you
+//! copy this file, you may have to adapt it when you update the library.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,8 +21,10 @@ use axum::handler::Handler as _;
 use axum::http::{HeaderMap, Method};
 use axum::middleware::{Next, from_fn};
 use axum::response::Response;
-use outbox_core::db::{Batcher, DbErrorClass, with_db_timeout};
-use outbox_core::{EventContext, Handler, HandlerError, Outbox, Received, Transaction};
+use outbox_core::db::{Batcher, DbErrorClass};
+use outbox_core::{
+    EventContext, Handler, HandlerError, Outbox, Received, Transaction, with_db_timeout,
+};
 use service_kit::AppState;
 use service_kit::http::{Caller, JsonBody, NoParameters, Problem, run_detached};
 use sqlx::types::Json;

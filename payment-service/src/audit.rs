@@ -18,10 +18,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use futures::TryStreamExt;
-use outbox_core::db::with_db_timeout;
 use outbox_core::telemetry::error_chain;
+use outbox_core::with_db_timeout;
 use serde::Serialize;
-use service_kit::config::duration;
+use service_kit::config::{ServiceConfig, duration};
 use service_kit::{ConnectionSettings, StartError};
 use sqlx::PgConnection;
 use time::OffsetDateTime;
@@ -92,10 +92,13 @@ enum AuditError {
 
 /// Prints the report, and returns the exit code.
 pub async fn run(
-    database_url: &str,
+    config: &ServiceConfig,
     gateway: &dyn Gateway,
     options: &Options,
 ) -> Result<ExitCode, StartError> {
+    // These two lines use internals of service-kit, which any release may change. They read
+    // DATABASE_URL exactly as the service does, even if the URL is in a file.
+    let database_url = &config.database.database_url;
     let settings = ConnectionSettings::new("DATABASE_URL", database_url, SERVICE)?;
     let audit = async {
         let db = with_db_timeout(settings.connect()).await?;

@@ -3,11 +3,14 @@
 //!
 //! A separate commit for each intent would cost more than all the other work for a payment, so the
 //! intents of concurrent attempts share one statement.
+//!
+//! `Batcher` is an internal of outbox-core, which any release may change. If you copy this file and
+//! do not need the speed, let `write` call `write_alone`, and delete the batcher.
 
 use std::collections::HashMap;
 
-use outbox_core::db::{Batcher, with_db_timeout};
-use outbox_core::{HandlerError, Received};
+use outbox_core::db::Batcher;
+use outbox_core::{HandlerError, Received, with_db_timeout};
 use sqlx::PgPool;
 use time::OffsetDateTime;
 use uuid::Uuid;

@@ -22,7 +22,7 @@ mod events;
 pub mod gateway;
 mod http;
 mod intent_writer;
-pub mod metrics;
+mod metrics;
 mod monitor;
 mod orders;
 mod payment;
@@ -68,12 +68,12 @@ async fn start(service: Service, config: Config) -> Result<ExitCode, StartError>
     let gateway_config = config.gateway()?;
     let gateway = gateway::connect(&gateway_config)?;
     if let Some(Command::Audit(options)) = &config.command {
-        return audit::run(&config.service.database.database_url, &*gateway, options).await;
+        return audit::run(&config.service, &*gateway, options).await;
     }
 
     let is_sandbox = secret("PAYMENT_GATEWAY_URL", &gateway_config.url)? == gateway::SANDBOX;
     let limits = call_limits(&config, is_sandbox);
-    let prefetch = config.service.consumer.config().prefetch;
+    let prefetch = config.service.consumer_config().prefetch;
     let settlement = {
         let gateway = Arc::clone(&gateway);
         move |state: &AppState| Settlement {
@@ -104,7 +104,6 @@ async fn start(service: Service, config: Config) -> Result<ExitCode, StartError>
             }
             handlers(settlement(state), &limits)
         })
-        .with_metrics(metrics::ALL)
         .with_routes(move |state| http::routes(state).merge(webhook::routes(state, gateway)))
         .with_readiness_probe(|state| async move {
             Ok(store::find(&state.db, uuid::Uuid::nil()).await.map(drop)?)

@@ -1,19 +1,20 @@
 //! The metrics that payment-service exports about its gateway, besides the metrics that every
-//! service has. A test checks that docs/gateway.md lists them.
+//! service has. service-kit serves whatever you record with the crate `metrics`.
 
-outbox_core::metrics_table! {
-    GATEWAY_CALLS: Counter "gateway_calls_total" ["call", "outcome"] "Requests to the payment gateway: charge, look_up or refund; outcome is done, declined, rejected or transient.";
-    UNREFUNDED_CHARGES: Gauge "gateway_unrefunded_charges" [] "Charges without a paid order that need an operator: their refund has failed or is overdue, their outcome is unknown, or their event is a dead letter.";
-}
+pub const GATEWAY_CALLS: &str = "gateway_calls_total";
+pub const UNREFUNDED_CHARGES: &str = "gateway_unrefunded_charges";
 
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn the_documentation_lists_every_metric() {
-        let table = service_kit::telemetry::metrics::markdown_table(super::ALL);
-        assert!(
-            include_str!("../../docs/gateway.md").contains(&table),
-            "docs/gateway.md must contain\n{table}"
-        );
-    }
+/// Gives the metrics their help texts in `/metrics`. The texts would be lost before
+/// `Service::serve` has installed the recorder, so call this from a task or a handler's factory.
+pub fn describe() {
+    metrics::describe_counter!(
+        GATEWAY_CALLS,
+        "Requests to the payment gateway: charge, look_up or refund; outcome is done, declined, \
+         rejected or transient."
+    );
+    metrics::describe_gauge!(
+        UNREFUNDED_CHARGES,
+        "Charges without a paid order that need an operator: their refund has failed or is overdue, \
+         their outcome is unknown, or their event is a dead letter."
+    );
 }

@@ -6,9 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::db::with_db_timeout;
-use outbox_core::telemetry::metric::APPENDED;
-use outbox_core::{AggregateId, DomainEvent, Progress};
+use outbox_core::{AggregateId, DomainEvent, Progress, with_db_timeout};
 use service_kit::AppState;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -28,11 +26,12 @@ pub struct Monitor {
 
 impl Monitor {
     pub fn new(state: AppState, gateway: Arc<dyn Gateway>) -> Self {
+        crate::metrics::describe();
         // The alert PaymentsDeclined compares how much these two counters have increased. Both must
         // therefore exist from the start: if a counter first appeared with the value 50, Prometheus
         // would see no increase, and would miss those 50 events.
         for event_type in [PaymentCaptured::TYPE, PaymentDeclined::TYPE] {
-            metrics::counter!(APPENDED, "event_type" => event_type).increment(0);
+            metrics::counter!("outbox_appended_total", "event_type" => event_type).increment(0);
         }
         let monitor = Self { state, gateway };
         monitor.show_gateway_warning();

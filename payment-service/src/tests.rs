@@ -5,9 +5,9 @@ use std::time::Duration;
 use outbox_core::testing::TestInbox;
 use outbox_core::{CallLimits, Handlers, Outcome};
 use sqlx::PgPool;
-use test_support::await_rows;
 use test_support::contracts::assert_handlers;
-use test_support::things::run;
+// These two are internals of test-support, which any release may change.
+use test_support::{await_rows, things::run};
 use uuid::Uuid;
 
 use crate::events::Money;

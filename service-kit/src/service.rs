@@ -40,7 +40,6 @@ use crate::http::server::bind;
 use crate::start::{StartError, run_program};
 use crate::supervisor::{Supervisor, retry_setup};
 use crate::telemetry;
-use crate::telemetry::metrics::{Metric, describe};
 use crate::telemetry::traces::trace_link;
 
 /// What the routes, handlers and tasks of a service share. The function with which you build each
@@ -95,7 +94,6 @@ pub struct Service {
     loss_scope: LossScope,
     tasks: Vec<(&'static str, Task)>,
     tables: Vec<Table>,
-    metrics: Vec<Metric>,
     routes: Option<Factory<OpenApiRouter>>,
     probe: Probe,
 }
@@ -115,7 +113,6 @@ impl Service {
             loss_scope: LossScope::default(),
             tasks: Vec::new(),
             tables: Vec::new(),
-            metrics: Vec::new(),
             routes: None,
             probe: Arc::new(|_| async { Ok(()) }.boxed()),
         }
@@ -193,13 +190,6 @@ impl Service {
     /// Lets retention delete the old rows of a table of your own.
     pub fn with_retention(mut self, table: Table) -> Self {
         self.tables.push(table);
-        self
-    }
-
-    /// Gives the service's own metrics their help texts in `/metrics`.
-    #[doc(hidden)]
-    pub fn with_metrics(mut self, metrics: &[Metric]) -> Self {
-        self.metrics.extend(metrics);
         self
     }
 
@@ -302,7 +292,6 @@ impl Service {
 
         let mut process = Supervisor::new(&config.process);
         process.announce(self.name, self.version);
-        self.metrics.iter().for_each(describe);
         process.supervise_loop("connections", shrink_loop(pools.clone()));
         let state = AppState::new(&pools, &process, &config);
 

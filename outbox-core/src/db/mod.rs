@@ -39,7 +39,8 @@ pub(crate) use self::timestamp::Timestamp;
 /// set, so a live server would have answered by now, if only with an error.
 const DB_TIMEOUT: Duration = Duration::from_secs(35);
 
-/// Runs `work`, and fails with [`timeout_error`] if `work` has not finished after 35 s.
+/// Runs `work`, and fails with an I/O error of the kind `TimedOut` if `work` has not finished after
+/// 35 s. Put it around the database work of a background task of your own.
 ///
 /// PostgreSQL's own timeouts do not help on a half-open connection, where the network has dropped
 /// the connection without telling this process, so that no reply ever arrives. After a timeout you

@@ -121,6 +121,7 @@ impl Broker {
     }
 
     /// Connects in the background, with the credentials and the TLS settings in `options`.
+    /// Credentials in `url` are ignored, but [`url_credentials`] reads them for you.
     ///
     /// This function overrides the request timeout, the ping interval, the reconnect limit, the
     /// event callback and the server selection callback of `options`.

@@ -11,9 +11,11 @@
 //! If `CRASH_POINT_LOG` names a file, the process appends a line with the name of each point that it
 //! reaches. From that file, a test learns where it can crash the process.
 
-/// Aborts the process here if `CRASH_AT` names this point. Without the feature `crash-points`, the
-/// macro expands to nothing.
-#[doc(hidden)]
+/// Marks a place in your code at which a test may crash the process, as in
+/// `crash_point!("order.after_update")`. The name must not contain a colon.
+///
+/// The test harness finds each crash point that a scenario passes, and runs the scenario again with
+/// a crash just there. Without the feature `crash-points`, the macro expands to nothing.
 #[macro_export]
 #[cfg(feature = "crash-points")]
 macro_rules! crash_point {
@@ -22,9 +24,11 @@ macro_rules! crash_point {
     };
 }
 
-/// Aborts the process here if `CRASH_AT` names this point. Without the feature `crash-points`, the
-/// macro expands to nothing.
-#[doc(hidden)]
+/// Marks a place in your code at which a test may crash the process, as in
+/// `crash_point!("order.after_update")`. The name must not contain a colon.
+///
+/// The test harness finds each crash point that a scenario passes, and runs the scenario again with
+/// a crash just there. Without the feature `crash-points`, the macro expands to nothing.
 #[macro_export]
 #[cfg(not(feature = "crash-points"))]
 macro_rules! crash_point {

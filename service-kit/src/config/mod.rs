@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use clap::{Arg, Args, Parser};
-use outbox_core::config::ConfigError;
+use outbox_core::config::{ConfigError, ConsumerConfig};
 
 pub use self::args::Switch;
 pub(crate) use self::args::{
@@ -81,11 +81,15 @@ pub struct ServiceConfig {
     pub(crate) relaying: RelayArgs,
     /// The consumers.
     #[command(flatten)]
-    #[doc(hidden)]
-    pub consumer: ConsumerArgs,
+    pub(crate) consumer: ConsumerArgs,
 }
 
 impl ServiceConfig {
+    /// Returns the settings with which the service's consumers run, such as `CONSUMER_PREFETCH`.
+    pub fn consumer_config(&self) -> ConsumerConfig {
+        self.consumer.config()
+    }
+
     /// Finds settings that contradict each other.
     pub(crate) fn check(&self) -> Result<(), ConfigError> {
         self.relaying.config().check()?;

@@ -7,8 +7,7 @@ use std::time::Duration;
 use async_nats::{Auth, AuthError, ConnectOptions};
 use clap::Args;
 use nkeys::KeyPair;
-use outbox_core::Broker;
-use outbox_core::nats::url_credentials;
+use outbox_core::{Broker, url_credentials};
 
 use crate::start::StartError;
 use crate::value::{duration, read_file, secret};

@@ -79,7 +79,7 @@ pub fn markdown_table<'a>(metrics: impl IntoIterator<Item = &'a Metric>) -> Stri
 }
 
 /// Registers the help text of a metric with the installed recorder.
-pub(crate) fn describe(metric: &Metric) {
+fn describe(metric: &Metric) {
     match metric.kind {
         Kind::Counter => metrics::describe_counter!(metric.name, metric.help),
         Kind::Gauge => metrics::describe_gauge!(metric.name, metric.help),

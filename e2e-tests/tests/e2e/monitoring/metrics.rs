@@ -213,7 +213,7 @@ async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
             let elsewhere = [
                 metrics::LOG_DROPPED,
                 outbox_core::telemetry::metric::SECOND_DATABASE,
-                payment_service::metrics::UNREFUNDED_CHARGES,
+                crate::support::monitoring::UNREFUNDED_CHARGES,
             ];
             let caused = all_metrics()
                 .map(|metric| metric.name)

@@ -8,9 +8,16 @@ use service_kit::telemetry::metrics::{self, Metric};
 
 pub const RULES: &str = "deploy/prometheus/rules.yml";
 
+// What payment-service exports besides the metrics of every service. The tests compare this table
+// with its `/metrics`, with the dashboards and with docs/gateway.md.
+outbox_core::metrics_table! {
+    GATEWAY_CALLS: Counter "gateway_calls_total" ["call", "outcome"] "Requests to the payment gateway: charge, look_up or refund; outcome is done, declined, rejected or transient.";
+    UNREFUNDED_CHARGES: Gauge "gateway_unrefunded_charges" [] "Charges without a paid order that need an operator: their refund has failed or is overdue, their outcome is unknown, or their event is a dead letter.";
+}
+
 /// Every metric of the pair.
 pub fn all_metrics() -> impl Iterator<Item = &'static Metric> {
-    metrics::all().chain(payment_service::metrics::ALL)
+    metrics::all().chain(ALL)
 }
 
 pub fn read(path: &str) -> String {
@@ -59,4 +66,13 @@ pub fn runbook_sql(alert: &str, id: uuid::Uuid) -> String {
     let (_, block) = section.split_once("```sql").unwrap();
     let (sql, _) = block.split_once("```").unwrap();
     sql.replace("0197a5c0-0000-7000-8000-000000000001", &id.to_string())
+}
+
+#[test]
+fn the_documentation_lists_the_metrics_of_the_gateway() {
+    let table = metrics::markdown_table(ALL);
+    assert!(
+        read("docs/gateway.md").contains(&table),
+        "docs/gateway.md must contain\n{table}"
+    );
 }
