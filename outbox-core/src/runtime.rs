@@ -15,9 +15,9 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::config::Table;
 use crate::config::{
-    ConsumerConfig, RelayConfig, RelayMode, RetentionConfig, StreamConfig, ensure,
+    ConfigError, ConsumerConfig, RelayConfig, RelayMode, RetentionConfig, StreamConfig, Table,
+    ensure,
 };
 use crate::consumer::releases::Registrations;
 use crate::consumer::{Consumer, Handlers, Subscription};
@@ -119,8 +119,10 @@ pub struct Runtime {
     config: RuntimeConfig,
     stream: Option<StreamSpec>,
     subscriptions: Vec<(Subscription, Handlers)>,
-    timeouts: Vec<Handlers>,
+    timeouts: Option<Handlers>,
     repairers: Repairers,
+    /// The first call of a `with_` method that must not have been repeated. The start reports it.
+    repeated_call: Option<ConfigError>,
 }
 
 /// A background task and its name. No task should end before the shutdown, so if a task does end,
@@ -143,19 +145,23 @@ impl Runtime {
             config,
             stream: None,
             subscriptions: Vec::new(),
-            timeouts: Vec::new(),
+            timeouts: None,
+            repeated_call: None,
         }
     }
 
-    /// Makes the runtime publish the outbox's events to `stream`.
+    /// Makes the runtime publish the outbox's events to `stream`. An outbox has one stream, so the
+    /// runtime refuses to start if you call this method twice.
     ///
     /// Whenever the database is new, has restarted or was restored, [`Outbox::begin`] then waits
     /// until the runtime has compared the outbox with the stream.
-    pub fn with_stream(self, stream: StreamSpec) -> Self {
-        Self {
-            stream: Some(stream),
-            ..self
-        }
+    pub fn with_stream(mut self, stream: StreamSpec) -> Self {
+        let is_first = self.stream.is_none();
+        self.stream.get_or_insert(stream);
+        self.expect_first(
+            is_first,
+            "with_stream is called twice, but an outbox has one stream",
+        )
     }
 
     /// Makes the runtime consume a stream, and pass its events to `handlers`. You can call this
@@ -165,17 +171,25 @@ impl Runtime {
         self
     }
 
-    /// Makes the runtime deliver the service's [`timeouts`] to `handlers`. Call this method only
-    /// once, with the handlers for all types of timeout.
+    /// Makes the runtime deliver the service's [`timeouts`] to `handlers`. Pass the handlers for all
+    /// types of timeout together, because the runtime refuses to start if you call this method twice.
     pub fn with_timeouts(mut self, handlers: Handlers) -> Self {
-        self.timeouts.push(handlers);
-        self
+        let is_first = self.timeouts.replace(handlers).is_none();
+        self.expect_first(is_first, "register all timeout handlers together")
     }
 
     /// Lets `repairer` bring back the rows of its aggregate type after a failover or a restore has
-    /// lost them. Call this once for each aggregate type.
-    pub fn with_repairer(mut self, repairer: impl Repairer) -> Self {
+    /// lost them. Call this once for each aggregate type: with two repairers for the same type, the
+    /// runtime refuses to start.
+    pub fn with_repairer<R: Repairer>(mut self, repairer: R) -> Self {
+        let is_first = !self.repairers.has(R::AGGREGATE);
         self.repairers.add(repairer);
+        let problem = format!("two repairers have the aggregate type {}", R::AGGREGATE);
+        self.expect_first(is_first, &problem)
+    }
+
+    fn expect_first(mut self, is_first: bool, problem: &str) -> Self {
+        self.repeated_call = self.repeated_call.or(ensure(is_first, problem).err());
         self
     }
 
@@ -227,6 +241,10 @@ impl Runtime {
     }
 
     async fn register_in(&self, db: &PgPool) -> Result<(), SetupError> {
+        // Fail before the database records a stream that you may not have meant.
+        if let Some(error) = &self.repeated_call {
+            return Err(error.clone().into());
+        }
         with_db_timeout(async {
             ensure_migrated(db, &migrations()).await?;
             if let Some(stream) = &self.stream {
@@ -246,10 +264,7 @@ impl Runtime {
     /// tasks itself. Call [`preflight`] and [`register`](Self::register) first, as `run` does.
     /// Without a `background_pool`, all tasks use the outbox's pool.
     #[doc(hidden)]
-    pub fn into_tasks(
-        self,
-        shutdown: &CancellationToken,
-    ) -> Result<Vec<Task>, crate::config::ConfigError> {
+    pub fn into_tasks(self, shutdown: &CancellationToken) -> Result<Vec<Task>, ConfigError> {
         let Self {
             outbox,
             broker,
@@ -258,6 +273,7 @@ impl Runtime {
             subscriptions,
             timeouts,
             repairers,
+            repeated_call: _,
         } = self;
         let Outbox { db, health, .. } = &outbox;
         let background =
@@ -290,11 +306,8 @@ impl Runtime {
         let mut gauges = Gauges::new(background.db.clone()).with_pools(pools.clone());
         let registrations = Registrations::new(background.db.clone(), &subscriptions);
         let mut durables = HashSet::new();
-        for handlers in timeouts {
-            ensure(
-                durables.insert(timeouts::NAME.to_owned()),
-                "register all timeout handlers together",
-            )?;
+        if let Some(handlers) = timeouts {
+            durables.insert(timeouts::NAME.to_owned());
             let dispatcher =
                 timeouts::Dispatcher::new(outbox.clone(), handlers, config.consumer.clone())?;
             gauges = gauges.with_inbox(timeouts::NAME);

@@ -104,7 +104,8 @@ async fn start(service: Service, config: Config) -> Result<ExitCode, StartError>
             }
             handlers(settlement(state), &limits)
         })
-        .with_routes(move |state| http::routes(state).merge(webhook::routes(state, gateway)))
+        .with_routes(http::routes)
+        .with_routes(move |state| webhook::routes(state, gateway))
         .with_readiness_probe(|state| async move {
             Ok(store::find(&state.db, uuid::Uuid::nil()).await.map(drop)?)
         })

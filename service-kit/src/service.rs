@@ -87,14 +87,15 @@ pub struct Service {
     name: &'static str,
     version: &'static str,
     migrations: Migrator,
-    stream: Option<StreamSpec>,
+    /// More than one is a mistake, which the start reports.
+    streams: Vec<StreamSpec>,
     consumers: Vec<(Subscription, Factory<Handlers>)>,
     timeouts: Vec<Factory<Handlers>>,
     repairers: Vec<AddRepairer>,
     loss_scope: LossScope,
     tasks: Vec<(&'static str, Task)>,
     tables: Vec<Table>,
-    routes: Option<Factory<OpenApiRouter>>,
+    routes: Vec<Factory<OpenApiRouter>>,
     probe: Probe,
 }
 
@@ -106,19 +107,19 @@ impl Service {
             name,
             version,
             migrations: Migrator::with_migrations(Vec::new()),
-            stream: None,
+            streams: Vec::new(),
             consumers: Vec::new(),
             timeouts: Vec::new(),
             repairers: Vec::new(),
             loss_scope: LossScope::default(),
             tasks: Vec::new(),
             tables: Vec::new(),
-            routes: None,
+            routes: Vec::new(),
             probe: Arc::new(|_| async { Ok(()) }.boxed()),
         }
     }
 
-    /// Sets the migrations of your own tables.
+    /// Sets the migrations of your own tables. A second call replaces the first.
     ///
     /// An older release ignores the migrations that it does not know, and keeps running on the
     /// migrated database. So drop a column only when no running release uses that column.
@@ -127,12 +128,11 @@ impl Service {
         Self { migrations, ..self }
     }
 
-    /// Publishes the service's outbox to `stream`. No other service may publish to that stream.
-    pub fn with_stream(self, stream: StreamSpec) -> Self {
-        Self {
-            stream: Some(stream),
-            ..self
-        }
+    /// Publishes the service's outbox to `stream`. No other service may publish to that stream. An
+    /// outbox has one stream, so the service refuses to start if you call this method twice.
+    pub fn with_stream(mut self, stream: StreamSpec) -> Self {
+        self.streams.push(stream);
+        self
     }
 
     /// Consumes the stream of `subscription`, and passes the events to `handlers`. You can call
@@ -146,7 +146,8 @@ impl Service {
         self
     }
 
-    /// Passes the service's due [`timeouts`](outbox_core::timeouts) to `handlers`.
+    /// Passes the service's due [`timeouts`](outbox_core::timeouts) to `handlers`. Pass all of
+    /// them together, because the service refuses to start if you call this method twice.
     pub fn with_timeouts(
         mut self,
         handlers: impl FnOnce(&AppState) -> Handlers + Send + 'static,
@@ -155,7 +156,8 @@ impl Service {
         self
     }
 
-    /// Lets `repairer` bring back rows that a failover or a restore of the database has lost.
+    /// Lets `repairer` bring back rows that a failover or a restore of the database has lost. With
+    /// two repairers for the same aggregate type, the service refuses to start.
     pub fn with_repairer(mut self, repairer: impl Repairer) -> Self {
         self.repairers
             .push(Box::new(|runtime| runtime.with_repairer(repairer)));
@@ -194,18 +196,21 @@ impl Service {
     }
 
     /// Serves these routes at `HTTP_ADDR`, with `/openapi.json` and Swagger UI at `/docs`.
+    ///
+    /// Each call adds its routes, as in `.with_routes(api).with_routes(webhooks)`. The title of the
+    /// OpenAPI document comes from the first call. If two calls have the same method and path, axum
+    /// panics at the start.
     pub fn with_routes(
-        self,
+        mut self,
         routes: impl FnOnce(&AppState) -> OpenApiRouter + Send + 'static,
     ) -> Self {
-        Self {
-            routes: Some(Box::new(routes)),
-            ..self
-        }
+        self.routes.push(Box::new(routes));
+        self
     }
 
     /// Sets a probe that tells whether the service can serve requests. `probe` should do the work
-    /// of a typical request, and then roll back. A service without routes runs no probe.
+    /// of a typical request, and then roll back. A service has one probe, so a second call replaces
+    /// the first. A service without routes runs no probe.
     ///
     /// The probe runs once within a second after the start, and then every second while requests
     /// fail. After a failure, the service is unready until a probe succeeds. An unready service
@@ -271,7 +276,15 @@ impl Service {
     async fn migrate(self, args: MigrateArgs) -> Result<ExitCode, StartError> {
         let _telemetry = telemetry::start(&args.process, self.name)?;
         let pools = Pools::new(&args.database, self.name)?;
-        migrate_command(&pools.background, &self.migrations, self.stream.as_ref()).await
+        migrate_command(&pools.background, &self.migrations, self.stream()?).await
+    }
+
+    fn stream(&self) -> Result<Option<&StreamSpec>, StartError> {
+        if self.streams.len() > 1 {
+            let problem = "is called twice, but an outbox has one stream";
+            return Err(StartError::setting("Service::with_stream", problem));
+        }
+        Ok(self.streams.first())
     }
 
     /// Starts all parts of the service, and runs them until SIGTERM or SIGINT arrives, or until one
@@ -300,14 +313,8 @@ impl Service {
         self.serve_api(&mut process, &config, &pools, &state, admin)
             .await?;
 
-        let prepare = || {
-            prepare_database(
-                &state.db,
-                &self.migrations,
-                self.stream.as_ref(),
-                config.migrate,
-            )
-        };
+        let stream = self.stream()?;
+        let prepare = || prepare_database(&state.db, &self.migrations, stream, config.migrate);
         let Some(()) = retry_setup(&process, prepare).await? else {
             return Ok(ExitCode::SUCCESS);
         };
@@ -334,7 +341,7 @@ impl Service {
     ) -> Result<RuntimeConfig, StartError> {
         let mut settings = RuntimeConfig::default();
         // Without a stream no relay runs, so RELAY=cdc needs no REPLICATION_URL.
-        if self.stream.is_some() {
+        if self.stream()?.is_some() {
             settings.mode = config.relaying.mode(config.relay)?;
         }
         settings.relay = config.relaying.config();
@@ -357,12 +364,15 @@ impl Service {
         state: &AppState,
         admin: Router,
     ) -> Result<(), StartError> {
-        let Some(routes) = self.routes.take() else {
+        let routers = take(&mut self.routes)
+            .into_iter()
+            .map(|routes| routes(state));
+        let Some(routes) = routers.reduce(OpenApiRouter::merge) else {
             return Ok(());
         };
         let issuer = start_issuer(process, config)?;
         let router = with_middleware(
-            with_openapi(routes(state), issuer.is_some()),
+            with_openapi(routes, issuer.is_some()),
             process.health(),
             &config.http,
             state.db.clone(),
@@ -391,7 +401,7 @@ impl Service {
         config: &ServiceConfig,
         state: &AppState,
     ) -> Runtime {
-        if let Some(stream) = self.stream.take() {
+        if let Some(stream) = self.streams.pop() {
             runtime = runtime.with_stream(stream);
         }
         for add_repairer in take(&mut self.repairers) {

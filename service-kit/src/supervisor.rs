@@ -242,6 +242,7 @@ where
                 Err(SetupError::Unsupported(reason)) => {
                     return Err(StartError::setting("DATABASE_URL", reason));
                 }
+                Err(SetupError::Config(error)) => return Err(error.into()),
                 Err(error) => {
                     let class = DbErrorClass::of(&error);
                     process

@@ -143,7 +143,10 @@ impl Repairers {
         }
     }
 
-    /// A second repairer of the same aggregate type replaces the first.
+    pub fn has(&self, aggregate_type: &str) -> bool {
+        self.by_type.contains_key(aggregate_type)
+    }
+
     pub fn add<R: Repairer>(&mut self, repairer: R) {
         self.by_type.insert(R::AGGREGATE, Box::new(repairer));
     }

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use outbox_core::db::DbErrorClass;
-use outbox_core::{Runtime, RuntimeConfig, admin};
+use outbox_core::{BoxError, Envelope, Repairer, Runtime, RuntimeConfig, Transaction, admin};
 use serde_json::json;
 use sqlx::PgPool;
 use test_support::things::{
     TestOutbox, ThingHappened, WAIT_TIMEOUT, context, drain, replication, run,
 };
-use test_support::{eventually, new_database};
+use test_support::{await_rows, eventually, new_database};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -111,6 +111,39 @@ async fn an_unusable_database_is_refused_with_a_reason() {
             .unwrap_err();
         assert!(error.to_string().contains(reason), "{error}");
     }
+}
+
+struct Things;
+
+impl Repairer for Things {
+    const AGGREGATE: &'static str = "thing";
+
+    async fn repair(&self, _: &mut Transaction, _: &Envelope) -> Result<(), BoxError> {
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn a_second_stream_or_repairer_is_refused_before_anything_is_recorded() {
+    let fixture = TestOutbox::new().await;
+    run(&fixture.db, "DELETE FROM outbox_source").await;
+    let publisher = || runtime(&fixture, &fixture.db).1;
+    for (runtime, reason) in [
+        (
+            publisher().with_stream(fixture.name.clone()),
+            "with_stream is called twice",
+        ),
+        (
+            publisher().with_repairer(Things).with_repairer(Things),
+            "two repairers have the aggregate type thing",
+        ),
+    ] {
+        let running = runtime.run(CancellationToken::new());
+        let ended = tokio::time::timeout(WAIT_TIMEOUT, running).await;
+        let error = ended.expect(reason).unwrap_err();
+        assert!(error.to_string().contains(reason), "{error}");
+    }
+    await_rows(&fixture.db, "SELECT stream FROM outbox_source", &[]).await;
 }
 
 #[tokio::test]

@@ -291,3 +291,43 @@ async fn requests_and_handlers_keep_the_planner_settings_of_their_role() {
         () = check => {}
     }
 }
+
+#[tokio::test]
+async fn a_second_call_of_with_routes_adds_its_routes() {
+    let nats = Nats::start().await.unwrap();
+    let (config, http, admin) = config(&nats).await;
+    let service = publisher("notes", stream("NOTES"))
+        .with_routes(|_| OpenApiRouter::new().route("/webhooks/mail", post(async || ())));
+    let check = async {
+        wait_until_ready(&admin).await;
+        for path in ["/notes", "/webhooks/mail"] {
+            let response = http_client().post(format!("{http}{path}")).send().await;
+            assert_eq!(response.unwrap().status(), 200, "{path}");
+        }
+    };
+    tokio::select! {
+        ended = service.serve(config) => panic!("the service has ended: {ended:?}"),
+        () = check => {}
+    }
+}
+
+#[tokio::test]
+async fn a_call_that_cannot_add_stops_the_start() {
+    let nats = Nats::start().await.unwrap();
+    let notes = || publisher("notes", stream("NOTES"));
+    let no_handlers = |_: &AppState| Handlers::new();
+    for (service, problem) in [
+        (notes().with_stream(stream("MEMOS")), "is called twice"),
+        (
+            notes()
+                .with_timeouts(no_handlers)
+                .with_timeouts(no_handlers),
+            "register all timeout handlers together",
+        ),
+    ] {
+        let (config, ..) = config(&nats).await;
+        let ended = tokio::time::timeout(WAIT_TIMEOUT, service.serve(config)).await;
+        let error = ended.expect(problem).unwrap_err();
+        assert!(error.to_string().contains(problem), "{error}");
+    }
+}
