@@ -18,6 +18,10 @@ pub struct Problem {
     /// The web UI's list of the affected items.
     #[serde(skip)]
     pub link: Option<String>,
+    /// What the problem is about, if the status of another service can have the same problem. For
+    /// example, both the producer and the subscriber see that a subscription has stalled.
+    #[serde(skip)]
+    pub shared_subject: Option<String>,
 }
 
 pub fn problems<'a>(
@@ -35,19 +39,32 @@ pub fn problems<'a>(
         .rebuilds
         .iter()
         .map(|(name, at)| format!("{name} is incomplete: its rebuild is at message {at}"));
-    let unlinked = broker_errors
-        .iter()
-        .chain(&status.domain_problems)
-        .cloned()
-        .chain(timeouts)
-        .chain(rebuilds);
-    let mut problems: Vec<_> = unlinked.map(|text| Problem { text, link: None }).collect();
-    let mut add = |text, link| {
-        problems.push(Problem {
-            text,
-            link: Some(link),
+    let of_the_broker = broker_errors.iter().map(|text| Problem {
+        text: text.clone(),
+        link: None,
+        shared_subject: Some(text.clone()),
+    });
+    let stalls = consumers.filter_map(|consumer| {
+        Some(Problem {
+            text: describe_stall(consumer)?,
+            link: Some(format!("#stream-{}", consumer.stream)),
+            shared_subject: Some(format!("{} on {}", consumer.name, consumer.stream)),
         })
+    });
+    let own = |text, link| Problem {
+        text,
+        link,
+        shared_subject: None,
     };
+    let mut problems: Vec<_> = of_the_broker.chain(stalls).collect();
+    let unlinked = status.domain_problems.iter().cloned();
+    problems.extend(
+        unlinked
+            .chain(timeouts)
+            .chain(rebuilds)
+            .map(|text| own(text, None)),
+    );
+    let mut add = |text, link| problems.push(own(text, Some(link)));
     let service = &*status.service;
     let list = |path, name, value: &str| url(path, &[("service", service), (name, value)]);
     for state in ["failed", "blocked"] {
@@ -73,11 +90,6 @@ pub fn problems<'a>(
             ),
             format!("#leases-{service}"),
         );
-    }
-    for consumer in consumers {
-        if let Some(text) = describe_stall(consumer) {
-            add(text, format!("#stream-{}", consumer.stream));
-        }
     }
     for incident in status
         .incidents

@@ -1,5 +1,7 @@
 //! The overview: problems, and each service's pipeline.
 
+use std::collections::HashSet;
+
 use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
@@ -10,7 +12,7 @@ use super::components::{alerts, escape, figure, verbatim};
 use super::pipeline::{Stage, StageState, pipeline};
 use super::{LiveRequest, Ui};
 use crate::format::{counted, duration, rate, size, url};
-use crate::problems::STALL_SECONDS;
+use crate::problems::{Problem, STALL_SECONDS};
 use crate::status::ServiceStatus;
 
 pub(super) async fn page(State(ui): State<Ui>, request: LiveRequest) -> Response {
@@ -57,6 +59,16 @@ fn first_event(hint: Option<&str>) -> Markup {
 fn problems(services: &[ServiceStatus], errors: &[OperatorError]) -> Markup {
     let is_healthy =
         errors.is_empty() && services.iter().all(|service| service.problems.is_empty());
+    // A problem that several services can see has no heading, and is listed once.
+    let mut subjects = HashSet::new();
+    let shared: Vec<&Problem> = services
+        .iter()
+        .flat_map(|service| &service.problems)
+        .filter(|problem| {
+            let subject = problem.shared_subject.as_ref();
+            subject.is_some_and(|subject| subjects.insert(subject))
+        })
+        .collect();
     html! {
         section.notice.stuck[!is_healthy] {
             @if is_healthy {
@@ -65,13 +77,23 @@ fn problems(services: &[ServiceStatus], errors: &[OperatorError]) -> Markup {
             } @else {
                 h1 { "Action required" }
                 (alerts(errors))
-                @for ServiceStatus { database, problems, .. } in services.iter().filter(|service| !service.problems.is_empty()) {
-                    h2 { (database.service) }
-                    ul { @for problem in problems { li { a href=[&problem.link] { (escape(&problem.text)) } } } }
-                }
+                @if !shared.is_empty() { (problem_list(&shared)) }
+                @for service in services { (own_problems(service)) }
             }
         }
     }
+}
+
+fn own_problems(service: &ServiceStatus) -> Markup {
+    let is_own = |problem: &&Problem| problem.shared_subject.is_none();
+    let own: Vec<&Problem> = service.problems.iter().filter(is_own).collect();
+    html! {
+        @if !own.is_empty() { h2 { (service.database.service) } (problem_list(&own)) }
+    }
+}
+
+fn problem_list(problems: &[&Problem]) -> Markup {
+    html! { ul { @for problem in problems { li { a href=[&problem.link] { (escape(&problem.text)) } } } } }
 }
 
 fn stages(of: &ServiceStatus, services: &[ServiceStatus]) -> Vec<Stage> {

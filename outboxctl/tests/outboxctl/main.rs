@@ -14,3 +14,4 @@ mod timeouts;
 mod ui_backlog;
 mod ui_changes;
 mod ui_escaping;
+mod ui_flow;

@@ -1,0 +1,50 @@
+//! The overview of the web UI, when something needs an operator.
+
+use std::time::Duration;
+
+use async_nats::jetstream::consumer::pull;
+use test_support::outboxctl::{Ctl, fail, published_outbox};
+use test_support::rows::run;
+use test_support::things::TestOutbox;
+use test_support::ui_server::UiServer;
+use time::OffsetDateTime;
+use uuid::Uuid;
+
+#[tokio::test]
+async fn a_problem_that_two_services_see_is_listed_once() {
+    let (producer, ctl) = published_outbox(1).await;
+    let subscriber = TestOutbox::new().await;
+    let subscriber_ctl = Ctl::of(&subscriber).await;
+    let stream = &producer.name.name;
+    let paused = pull::Config {
+        durable_name: Some("ledger".into()),
+        ..Default::default()
+    };
+    let broker = &producer.jetstream;
+    broker
+        .create_consumer_on_stream(paused, stream)
+        .await
+        .unwrap();
+    let until = OffsetDateTime::now_utc() + Duration::from_hours(1);
+    let on_the_broker = broker.get_stream(stream).await.unwrap();
+    on_the_broker.pause_consumer("ledger", until).await.unwrap();
+    let subscribe = format!(
+        "UPDATE outbox_source SET source = '/ledger';
+         INSERT INTO inbox_subscriptions (consumer, stream) VALUES ('ledger', '{stream}')"
+    );
+    run(&subscriber.db, &subscribe).await;
+    // These two problems have the same text, but each service has its own.
+    for outbox in [&producer, &subscriber] {
+        let aggregate = Uuid::now_v7();
+        outbox.append(aggregate, 1).await;
+        fail(outbox, aggregate, 1).await;
+    }
+    for ctl in [&ctl, &subscriber_ctl] {
+        ctl.await_problem("ledger is paused").await;
+    }
+
+    let ui = UiServer::start(&ctl.with_peer(&subscriber_ctl.url()), &[]).await;
+    let page = ui.get("/flow").await;
+    assert_eq!(page.matches("ledger is paused").count(), 1, "{page}");
+    assert_eq!(page.matches("1 event failed").count(), 2, "{page}");
+}
