@@ -11,7 +11,7 @@ use super::blocked::{blocked_aggregates, incidents, leases};
 use super::components::{alerts, escape, figure, verbatim};
 use super::pipeline::{Stage, StageState, pipeline};
 use super::{LiveRequest, Ui};
-use crate::format::{counted, duration, rate, size, url};
+use crate::format::{duration, rate, size, url};
 use crate::problems::{Problem, STALL_SECONDS};
 use crate::status::ServiceStatus;
 
@@ -172,6 +172,7 @@ fn inbox(consumer: &ConsumerStatus, services: &[ServiceStatus]) -> Stage {
     } else {
         StageState::Healthy
     };
+    let mut main_figure = figure(behind, "behind");
     let mut details = Vec::new();
     let subscription = (consumer.name.clone(), consumer.stream.clone());
     if let Some(status) = services
@@ -204,7 +205,15 @@ fn inbox(consumer: &ConsumerStatus, services: &[ServiceStatus]) -> Stage {
         {
             details.push(html! { (rate(inbox.processed_last_minute)) " processed" });
             if inbox.dead_letters > 0 {
-                details.push(html! { a href=(list("/dead-letters")) { (counted(inbox.dead_letters, "dead letter")) } });
+                // The main figure turns red, so it must be the number that needs an operator.
+                details.insert(0, html! { (behind) " behind" });
+                let noun = if inbox.dead_letters == 1 {
+                    "dead letter"
+                } else {
+                    "dead letters"
+                };
+                main_figure =
+                    html! { a href=(list("/dead-letters")) { (figure(inbox.dead_letters, noun)) } };
                 state = StageState::Stuck;
             }
         }
@@ -214,7 +223,7 @@ fn inbox(consumer: &ConsumerStatus, services: &[ServiceStatus]) -> Stage {
     }
     Stage {
         name: format!("Subscription {}", consumer.name),
-        figure: figure(behind, "behind"),
+        figure: main_figure,
         details,
         state,
     }

@@ -95,6 +95,7 @@ async fn each_subscription_is_named_filtered_and_retried_separately() {
         &[
             "/dead-letters?service=things&amp;subscription=ledger\">1 dead letter in",
             "email\">1 parked",
+            "ledger\"><b>1</b> dead letter</a></p><p>3 behind</p>",
         ],
     );
     assert_eq!(flow.matches(">1 parked").count(), 1);
