@@ -94,6 +94,15 @@ pub fn duration(seconds: f64) -> String {
     humantime::format_duration(rounded).to_string()
 }
 
+/// The time from one step to another: `4.2 ms`, `12.3 s`, and from a minute on as a [`duration`].
+pub fn elapsed(seconds: f64) -> String {
+    match seconds {
+        ..1.0 => format!("{:.1} ms", seconds * 1e3),
+        ..60.0 => format!("{seconds:.1} s"),
+        _ => duration(seconds),
+    }
+}
+
 /// A number of bytes, such as `1.5 MiB`.
 pub fn size(bytes: u64) -> String {
     let mut size = bytes as f64;
@@ -134,6 +143,14 @@ mod tests {
         assert_eq!(
             [0.0421, 8.059, 3723.9].map(duration),
             ["42ms", "8s", "1h 2m 3s"]
+        );
+    }
+
+    #[test]
+    fn a_late_step_is_not_shown_in_milliseconds() {
+        assert_eq!(
+            [0.0042, 12.337, 125.5].map(elapsed),
+            ["4.2 ms", "12.3 s", "2m 5s"]
         );
     }
 

@@ -11,6 +11,7 @@ use super::components::{alerts, clock, escape, event_link, fields, state, verbat
 use super::filter::Filter;
 use super::repair::Repair;
 use super::{LiveRequest, Ui};
+use crate::format::elapsed;
 use crate::timeline::Timeline;
 
 #[derive(Debug, Clone, Deserialize)]
@@ -67,7 +68,7 @@ fn steps(timeline: &Timeline) -> Markup {
                 li.stuck[step.needs_operator].pending[step.at.is_none()] {
                     @if let (Some(at), Some(started_at)) = (step.at, started_at) {
                         time title=(at) { (clock(at)) }
-                        span.after { "+" (format!("{:.1}", (at - started_at).as_seconds_f64() * 1e3)) " ms" }
+                        span.after { "+" (elapsed((at - started_at).as_seconds_f64())) }
                     } @else {
                         span { "next" }
                         span.after {}

@@ -199,20 +199,35 @@ fn stages(timeline: &Timeline, backlog: &Backlog) -> Vec<Stage> {
     ];
     let started_at = way[0].2.and_then(|step| step.at);
     let reached = way.iter().rposition(|(.., step, _)| step.is_some());
-    let stages = way.into_iter().enumerate().map(|(number, (name, meaning, step, waits))| {
-        let after = step.and_then(|step| step.at).zip(started_at).map(|(at, started_at)| (at - started_at).as_seconds_f64() * 1e3);
-        let id = step.and_then(|step: &Step| step.event_id).map(event_link);
-        Stage {
-            name: name.to_owned(),
-            figure: html! { @if let Some(after) = after { b { "+" (format!("{after:.0}")) } " ms" } @else { b { "–" } } },
-            details: [Some(html! { (meaning) }), id, waits].into_iter().flatten().collect(),
-            state: match reached {
-                Some(reached) if number <= reached => StageState::Healthy,
-                Some(reached) if number == reached + 1 => StageState::Waiting,
-                _ => StageState::Pending,
-            },
-        }
-    });
+    let stages = way
+        .into_iter()
+        .enumerate()
+        .map(|(number, (name, meaning, step, waits))| {
+            let after = step
+                .and_then(|step| step.at)
+                .zip(started_at)
+                .map(|(at, started_at)| (at - started_at).as_seconds_f64());
+            let id = step.and_then(|step: &Step| step.event_id).map(event_link);
+            Stage {
+                name: name.to_owned(),
+                figure: match after {
+                    Some(seconds @ ..1.0) => {
+                        html! { b { (format!("+{:.0}", seconds * 1e3)) } " ms" }
+                    }
+                    Some(seconds) => html! { b { (format!("+{seconds:.1}")) } " s" },
+                    None => html! { b { "–" } },
+                },
+                details: [Some(html! { (meaning) }), id, waits]
+                    .into_iter()
+                    .flatten()
+                    .collect(),
+                state: match reached {
+                    Some(reached) if number <= reached => StageState::Healthy,
+                    Some(reached) if number == reached + 1 => StageState::Waiting,
+                    _ => StageState::Pending,
+                },
+            }
+        });
     stages.collect()
 }
 
