@@ -50,15 +50,17 @@ impl Origin {
         }
     }
 
-    /// The beginning of a link to one of the repository's files, as GitHub and GitLab form it.
-    pub fn web_prefix(&self) -> String {
+    /// The beginning of a link to one of the repository's files at `revision`, as GitHub and GitLab
+    /// form it. A link into a folder cannot name a revision, and shows what is checked out there.
+    pub fn web_prefix(&self, revision: &str) -> String {
         let path = self.0.path().trim_end_matches('/').trim_end_matches(".git");
         match (self.0.scheme(), self.0.host_str()) {
             (_, None) => format!("file://{}/", path.trim_end_matches('/')),
             ("http" | "https", _) => {
-                format!("{}{path}/blob/HEAD/", self.0.origin().ascii_serialization())
+                let server = self.0.origin().ascii_serialization();
+                format!("{server}{path}/blob/{revision}/")
             }
-            (_, Some(host)) => format!("https://{host}{path}/blob/HEAD/"),
+            (_, Some(host)) => format!("https://{host}{path}/blob/{revision}/"),
         }
     }
 }
@@ -76,8 +78,8 @@ mod tests {
         let origin = origin("git@git.example:team/library.git");
         assert_eq!(origin.url(), "ssh://git@git.example/team/library.git");
         assert_eq!(
-            origin.web_prefix(),
-            "https://git.example/team/library/blob/HEAD/"
+            origin.web_prefix("ee5b31bf"),
+            "https://git.example/team/library/blob/ee5b31bf/"
         );
     }
 

@@ -46,7 +46,7 @@ impl Skeleton<'_> {
             self.commit
         );
         let name = repository.file_name().unwrap_or_default().to_string_lossy();
-        let web = self.origin.web_prefix();
+        let web = self.origin.web_prefix(self.commit);
         let dependencies = self.dependencies()?;
         let fill_in = |text: &str| {
             text.replace("@NAME@", &name)
@@ -56,6 +56,7 @@ impl Skeleton<'_> {
                 // Comments and alerts name our pages, which the team's repository does not have.
                 .replace(" docs/", &format!(" {web}docs/"))
                 .replace("@WEB@", &web)
+                .replace("@LATEST@", &self.origin.web_prefix("HEAD"))
         };
 
         copy(&skeleton, repository, &fill_in)?;
