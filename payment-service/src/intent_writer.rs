@@ -1,5 +1,6 @@
 //! Writes charge intents in batches, which is an optimisation. You can read the rest of the service
 //! without this file: [`IntentWriter::write`] has the same effect as one `INSERT` for each intent.
+//! That statement is in [`upsert`].
 //!
 //! A separate commit for each intent would cost more than all the other work for a payment, so the
 //! intents of concurrent attempts share one statement.
