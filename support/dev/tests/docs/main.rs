@@ -5,3 +5,4 @@ mod known;
 mod names;
 mod page;
 mod tree;
+mod versions;
