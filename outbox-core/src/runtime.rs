@@ -6,6 +6,7 @@
 //! refuses to start, and says why.
 
 use std::collections::HashSet;
+use std::fmt;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -123,6 +124,16 @@ pub struct Runtime {
     repairers: Repairers,
     /// The first call of a `with_` method that must not have been repeated. The start reports it.
     repeated_call: Option<ConfigError>,
+}
+
+impl fmt::Debug for Runtime {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Runtime")
+            .field("stream", &self.stream)
+            .field("subscriptions", &self.subscriptions)
+            .field("timeouts", &self.timeouts)
+            .finish_non_exhaustive()
+    }
 }
 
 /// A background task and its name. No task should end before the shutdown, so if a task does end,

@@ -20,6 +20,7 @@ use crate::event::{AggregateId, DomainEvent, Envelope, EventContext, StreamSpec}
 use crate::outbox::Outbox;
 
 /// A consumer to which a test delivers events itself.
+#[derive(Debug)]
 pub struct TestInbox {
     consumer: Consumer,
     db: PgPool,

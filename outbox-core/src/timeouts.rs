@@ -162,6 +162,7 @@ pub async fn cancel<E: DomainEvent>(
 }
 
 /// Delivers due timeouts to their handlers. Any number of instances may share a database.
+#[derive(Debug)]
 pub struct Dispatcher {
     outbox: Outbox,
     consumer: Consumer,

@@ -130,6 +130,15 @@ pub struct GatewayConfig {
     pub timeout: Duration,
 }
 
+/// Leaves the secrets out, and the URL, which may contain one.
+impl fmt::Debug for GatewayConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GatewayConfig")
+            .field("timeout", &self.timeout)
+            .finish_non_exhaustive()
+    }
+}
+
 /// Returns the provider that `config.url` names. This function sends no request, so it succeeds
 /// even while the provider is down.
 ///

@@ -4,6 +4,7 @@
 //! consumers and its routes. `Service::serve` then starts the HTTP servers, prepares the database,
 //! starts the relay and the consumers, and supervises all of them until shutdown.
 
+use std::fmt;
 use std::mem::take;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -97,6 +98,16 @@ pub struct Service {
     tables: Vec<Table>,
     routes: Vec<Factory<OpenApiRouter>>,
     probe: Probe,
+}
+
+impl fmt::Debug for Service {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Service")
+            .field("name", &self.name)
+            .field("version", &self.version)
+            .field("streams", &self.streams)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Service {

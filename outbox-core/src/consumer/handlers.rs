@@ -6,6 +6,7 @@
 //! call gets a call that does nothing, so that the consumer has one path for both kinds.
 
 use std::any::Any;
+use std::fmt;
 use std::marker::PhantomData;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -72,6 +73,14 @@ use crate::outbox::{Transaction, ensure_open};
 #[must_use]
 pub struct Handlers {
     routes: Vec<Arc<Route>>,
+}
+
+impl fmt::Debug for Handlers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Handlers")
+            .field("events", &self.keys())
+            .finish_non_exhaustive()
+    }
 }
 
 impl Handlers {
@@ -235,6 +244,15 @@ pub struct View {
     pub version: u32,
     /// Fails if the struct cannot be deserialised from this payload.
     pub read: Read,
+}
+
+impl fmt::Debug for View {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("View")
+            .field("event_type", &self.event_type)
+            .field("version", &self.version)
+            .finish_non_exhaustive()
+    }
 }
 
 type Read = fn(&[u8]) -> serde_json::Result<()>;

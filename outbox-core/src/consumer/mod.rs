@@ -65,6 +65,7 @@ pub(crate) mod releases;
 pub(crate) mod step;
 pub(crate) mod subscription;
 
+use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -120,6 +121,14 @@ pub struct Consumer {
     /// of the stream, an order's first message may be its event 3. The reconciler may then be able
     /// to tell that event 2 will never arrive, so that event 3 need not wait.
     pub(crate) wake_reconciler: Wakeup,
+}
+
+impl fmt::Debug for Consumer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Consumer")
+            .field("subscription", &self.processor.consumer())
+            .finish_non_exhaustive()
+    }
 }
 
 impl Consumer {

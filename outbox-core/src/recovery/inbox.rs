@@ -18,6 +18,7 @@
 //! Begin with `run_once`, which lists the steps of a pass. `inbox_pass` decides which messages each
 //! step gets.
 
+use std::fmt;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -65,6 +66,14 @@ pub struct InboxCheck {
     deliveries: u64,
     /// The last sequence of the stream at the last pass.
     stream_end: u64,
+}
+
+impl fmt::Debug for InboxCheck {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("InboxCheck")
+            .field("consumer", &self.consumer)
+            .finish_non_exhaustive()
+    }
 }
 
 /// The consumer commits before it acknowledges, so an ack normally proves that the inbox has the

@@ -12,6 +12,7 @@
 //! Within an epoch the outbox loses nothing, so an event that is missing then comes from another
 //! database: see `shared`.
 
+use std::fmt;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -50,6 +51,14 @@ pub struct OutboxCheck {
     checkpoints: Checkpoints,
     lease: Duration,
     repairers: Repairers,
+}
+
+impl fmt::Debug for OutboxCheck {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OutboxCheck")
+            .field("stream", &self.spec)
+            .finish_non_exhaustive()
+    }
 }
 
 /// The part of the stream that the outbox has not been compared with.

@@ -30,6 +30,7 @@ use crate::relay::publish::PUBLISHING;
 
 /// Creates the service's stream and validates its settings. If this process has a relay, the check
 /// also verifies that the stream still holds what was published.
+#[derive(Debug)]
 pub struct StreamCheck {
     db: PgPool,
     stream: OutboxStream,

@@ -28,7 +28,7 @@ pub enum TimeoutsCommand {
     },
 }
 
-#[derive(clap::Args)]
+#[derive(Debug, clap::Args)]
 pub struct FilterArgs {
     /// Ids of the timeouts to select.
     #[arg(value_name = "ID", value_parser = parse_id, conflicts_with_all = ["aggregate", "event_type"])]

@@ -19,6 +19,7 @@ mod pipeline;
 mod repair;
 mod timeline;
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,6 +55,14 @@ pub struct Ui {
     /// Tells the visitor of an empty system how to cause the first event.
     hint: Option<String>,
     backlog: backlog::BacklogHistory,
+}
+
+impl fmt::Debug for Ui {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Ui")
+            .field("allow_changes", &self.allow_changes)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Ui {

@@ -19,6 +19,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 const KILL_GROUP: &str = r#"trap 'trap - TERM; kill 0' TERM; "$@" & wait"#;
 
 /// A window of a browser. Everything ends on drop.
+#[derive(Debug)]
 pub struct Browser {
     client: Client,
     _driver: Program,

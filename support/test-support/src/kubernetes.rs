@@ -29,6 +29,7 @@ static DOWNLOAD: Download = Download {
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// etcd, an API server and a controller manager. They stop on drop.
+#[derive(Debug)]
 pub struct Kubernetes {
     programs: PathBuf,
     _servers: Vec<Server>,

@@ -46,6 +46,7 @@ const ENTRYPOINT: &str = r#"set -e; if [ -f hook ]; then sh -e hook; rm hook; fi
        exec "$@" --jetstream --store_dir "$PWD/store""#;
 
 /// A NATS server with JetStream. Removed on drop, unless it is external.
+#[derive(Debug)]
 pub struct Nats {
     url: String,
     server: Server,

@@ -16,6 +16,7 @@ use crate::things::{TestOutbox, WAIT_TIMEOUT, drain};
 use crate::{Nats, program};
 
 /// outboxctl, configured for one service.
+#[derive(Debug)]
 pub struct Ctl {
     /// The database of the service.
     pub db: PgPool,

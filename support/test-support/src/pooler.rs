@@ -28,6 +28,7 @@ static DOWNLOAD: Download = Download {
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A PgBouncer. Stops on drop.
+#[derive(Debug)]
 pub struct Pooler {
     port: u16,
     server: Server,

@@ -71,6 +71,7 @@ const INITDB_ARGUMENTS: &str =
 static PASSWORD: LazyLock<String> = LazyLock::new(|| Uuid::new_v4().simple().to_string());
 
 /// A PostgreSQL server. Removed on drop, unless it is external.
+#[derive(Debug)]
 pub struct Postgres {
     admin: Url,
     server: Server,

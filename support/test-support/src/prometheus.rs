@@ -25,6 +25,7 @@ static INSTALLED: Installed = Installed {
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A program for Prometheus to scrape.
+#[derive(Debug)]
 pub struct Target {
     /// Its `job` label.
     pub job: String,
@@ -35,6 +36,7 @@ pub struct Target {
 }
 
 /// A Prometheus server that scrapes every second. Removed on drop.
+#[derive(Debug)]
 pub struct Prometheus {
     url: Url,
     http: Client,

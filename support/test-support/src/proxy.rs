@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 /// Forwards connections from a free local port. Closes them on drop.
+#[derive(Debug)]
 pub struct Proxy {
     address: SocketAddr,
     /// The id of the next connection.

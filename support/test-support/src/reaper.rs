@@ -50,6 +50,7 @@ pub fn reaped_command(program: &Path, exit_signal: &str) -> Command {
 }
 
 /// A child process that is stopped on drop, or when this process exits.
+#[derive(Debug)]
 pub struct Program {
     child: Child,
     reaper_pipe: Option<ChildStdin>,
@@ -110,6 +111,7 @@ impl Drop for Program {
 }
 
 /// A shell command that runs on drop, or when this process exits.
+#[derive(Debug)]
 pub(crate) struct CleanupGuard {
     shell: Child,
 }
@@ -136,6 +138,7 @@ impl Drop for CleanupGuard {
 }
 
 /// A folder that is removed on drop, or when this process exits.
+#[derive(Debug)]
 pub struct Folder {
     path: PathBuf,
     _removal: CleanupGuard,

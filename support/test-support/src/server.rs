@@ -1,5 +1,6 @@
 //! A running server, to be stopped, frozen and started again.
 
+use std::fmt;
 use std::fs::File;
 use std::path::Path;
 use std::process::{Command, ExitStatus};
@@ -27,6 +28,17 @@ pub(crate) enum Server {
     #[cfg(feature = "docker")]
     Container(Container),
     Process(Process),
+}
+
+impl fmt::Debug for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::External => "External",
+            #[cfg(feature = "docker")]
+            Self::Container(_) => "Container",
+            Self::Process(_) => "Process",
+        })
+    }
 }
 
 /// A server that runs on this machine, with its data in a folder of its own.

@@ -27,6 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 ///
 /// It is killed on drop, or when this process exits. It logs to `target/e2e/logs`; a panicking test
 /// prints the tail.
+#[derive(Debug)]
 pub struct Service {
     name: String,
     program: PathBuf,

@@ -3,6 +3,7 @@
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Listens for SIGINT, SIGTERM and SIGHUP.
+#[derive(Debug)]
 pub struct ShutdownSignal {
     interrupt: Signal,
     terminate: Signal,

@@ -75,6 +75,7 @@ pub fn replication(db: &PgPool) -> PgConnectOptions {
 }
 
 /// An isolated outbox and stream.
+#[derive(Debug)]
 pub struct TestOutbox {
     pub db: PgPool,
     pub name: StreamSpec,
@@ -286,6 +287,7 @@ impl TestOutbox {
 }
 
 /// A relay that a test either steps or runs.
+#[derive(Debug)]
 pub struct TestRelay {
     pub inner: outbox_core::relay::Relay,
     stream: OutboxStream,

@@ -15,6 +15,7 @@ pub const TOKEN: &str = "sesame";
 pub const WITH_CHANGES: [&str; 3] = ["--allow-changes", "--ui-token", TOKEN];
 
 /// Stops on drop.
+#[derive(Debug)]
 pub struct UiServer {
     address: String,
     program: Child,

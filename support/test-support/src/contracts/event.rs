@@ -8,6 +8,7 @@ use uuid::uuid;
 use crate::workspace;
 
 /// A kind of event that a service publishes.
+#[derive(Debug)]
 pub struct Event {
     pub(crate) name: String,
     pub(crate) kind: &'static str,

@@ -68,6 +68,7 @@ static TURNS: LazyLock<Semaphore> = LazyLock::new(|| {
 const MAX_CONCURRENT_SCENARIOS: usize = 4;
 
 /// Describes how to start your service for a test.
+#[derive(Debug)]
 #[must_use]
 pub struct Harness {
     program: PathBuf,

@@ -15,6 +15,7 @@ use super::WAIT_TIMEOUT;
 use crate::{Nats, new_database, wait_until};
 
 /// A real outbox with its relay, so that the audit can compare it with the tested service's inbox.
+#[derive(Debug)]
 pub(super) struct Producer {
     db: PgPool,
     outbox: Outbox,

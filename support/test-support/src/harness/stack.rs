@@ -69,6 +69,7 @@ const SKIPPED_SEQUENCE: &str = "
 /// [`send`](Self::send), [`publish`](Self::publish) and [`run_timeout`](Self::run_timeout) are the
 /// steps of a scenario. Each returns only when all that follows from it has happened, including any
 /// redelivery. So the next line can assert the result without polling.
+#[derive(Debug)]
 pub struct Stack {
     // The first field, so that the service ends before its servers.
     /// The service's process.

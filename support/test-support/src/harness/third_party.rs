@@ -17,13 +17,14 @@ use uuid::Uuid;
 /// Every other request has no effect, beginning with the first, and gets 503 or a closed connection
 /// in turn. So a handler that ignores an error, or gives up after one, loses its effect and fails
 /// your test.
+#[derive(Debug)]
 pub struct ThirdParty {
     url: String,
     state: Arc<Mutex<State>>,
     _server: AbortOnDropHandle<std::io::Result<()>>,
 }
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct State {
     /// What the server has done so far, by idempotency key.
     effects: HashMap<Vec<u8>, Effect>,
@@ -39,6 +40,7 @@ impl State {
     }
 }
 
+#[derive(Debug)]
 struct Effect {
     /// The path and the body.
     request: String,
