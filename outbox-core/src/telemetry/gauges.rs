@@ -264,3 +264,29 @@ WHERE datname = current_database() AND pid <> pg_backend_pid()
   AND pid NOT IN (SELECT pid FROM pg_stat_progress_vacuum)
 ORDER BY transactions_since DESC, xact_start NULLS FIRST, pid
 LIMIT 1";
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// `outboxctl status --json` shows a transaction only after a minute, so its own test sees none.
+    #[test]
+    fn an_old_transaction_keeps_its_json() {
+        let transaction = OldTransaction {
+            pid: 42,
+            application: "psql".into(),
+            database_user: "ada".into(),
+            state: "active".into(),
+            age_seconds: Some(90.0),
+            virtual_id: "3/7".into(),
+            transactions_since: 5,
+        };
+        let expected = json!({
+            "pid": 42, "application": "psql", "database_user": "ada", "state": "active",
+            "age_seconds": 90.0, "transactions_since": 5,
+        });
+        assert_eq!(json!(transaction), expected);
+    }
+}

@@ -50,6 +50,28 @@ async fn an_event_is_sent_if_its_transaction_commits_and_not_otherwise() {
     assert_eq!((things, published), (vec![committed], vec![committed]));
 }
 
+/// Programs in other languages pass these arguments by position and by name. So a release may only
+/// add an argument at the end, with a default.
+#[tokio::test]
+async fn outbox_append_keeps_its_signature() {
+    let outbox = TestOutbox::new().await;
+    let signature = "SELECT pg_get_function_arguments(oid) || ' -> ' || pg_get_function_result(oid)
+                     FROM pg_proc WHERE proname = 'outbox_append'";
+    let expected = "aggregate_type text, aggregate_id anycompatible, aggregate_sequence bigint, \
+                    event_type text, payload jsonb, headers jsonb DEFAULT '{}'::jsonb, \
+                    event_version integer DEFAULT 1, event_id uuid DEFAULT NULL::uuid -> uuid";
+    let found = sqlx::query_scalar::<_, String>(signature).fetch_all(&outbox.db);
+    assert_eq!(found.await.unwrap(), [expected]);
+
+    // Other tests show that a closed write barrier gives this refusal, so its code is this one.
+    let raise = sqlx::query("DO $$ BEGIN RAISE SQLSTATE 'OB001'; END $$");
+    let error = Error::from(raise.execute(&outbox.db).await.unwrap_err());
+    assert!(
+        matches!(error, Error::Refused(WriteRefusal::NotReconciled)),
+        "{error:?}"
+    );
+}
+
 #[tokio::test]
 async fn a_change_and_its_event_can_be_one_statement_in_any_language() {
     const CHANGE: &str = r#"

@@ -6,6 +6,7 @@ mod audit;
 mod commands;
 mod erase;
 mod errors;
+mod json;
 mod repair;
 mod replay;
 mod status;
