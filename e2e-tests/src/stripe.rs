@@ -9,10 +9,10 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use aws_lc_rs::hmac;
 use axum::extract::{Form, State};
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::{Json, Router};
-use ring::hmac;
 use serde_json::{Value, json};
 use test_support::{Service, http_client};
 use tokio::net::TcpListener;

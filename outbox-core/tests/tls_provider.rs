@@ -1,13 +1,13 @@
 //! A process has only one default rustls provider, so this test needs a program of its own.
 
-use async_nats::rustls::crypto::ring;
+use async_nats::rustls::crypto::aws_lc_rs;
 use outbox_core::Broker;
 
 #[tokio::test]
 async fn tls_without_a_usable_provider_is_refused_with_advice() {
-    // This workspace always builds rustls with ring. Without cipher suites, the provider makes the
-    // same call panic that panics in an application with no provider, or with two.
-    let mut provider = ring::default_provider();
+    // This workspace always builds rustls with a provider. Without cipher suites, the provider makes
+    // the same call panic that panics in an application with no provider, or with two.
+    let mut provider = aws_lc_rs::default_provider();
     provider.cipher_suites.clear();
     provider.install_default().unwrap();
 

@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(4);
 /// returns exit code 1.
 pub async fn check_health(admin_addr: SocketAddr) -> ExitCode {
     // The client needs a crypto provider even without TLS.
-    let _ = async_nats::rustls::crypto::ring::default_provider().install_default();
+    let _ = async_nats::rustls::crypto::aws_lc_rs::default_provider().install_default();
     let request = async {
         let client = Client::builder()
             .no_proxy()

@@ -377,14 +377,15 @@ fn servers(url: &str) -> Result<Vec<ServerAddr>, BrokerError> {
 /// rustls panics unless the application has installed a crypto provider, or has enabled the feature
 /// of exactly one. In the client's background task, that panic would leave us disconnected for ever.
 /// rustls has no way to ask about its features, so we try here what that task will do.
+#[allow(deprecated, reason = "async-nats makes this very call")]
 fn check_tls_provider(url: &str) -> Result<(), BrokerError> {
     let uses_tls = servers(url)?
         .iter()
         .any(|server| matches!(server.scheme(), "tls" | "wss"));
     if uses_tls && catch_unwind(ClientConfig::builder).is_err() {
         let advice = "TLS needs one rustls crypto provider, but this program has none or several; \
-                      enable the feature `ring` of async-nats, and call \
-                      `async_nats::rustls::crypto::ring::default_provider().install_default()` first";
+                      enable the feature `aws-lc-rs` of async-nats, and call \
+                      `async_nats::rustls::crypto::aws_lc_rs::default_provider().install_default()` first";
         return Err(BrokerError::Setting(advice.into()));
     }
     Ok(())

@@ -31,7 +31,7 @@ impl Client {
         // rustls needs a cryptography provider. The connections to the database and the broker use
         // the same provider, and installing it a second time changes nothing, so the error is
         // ignored.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
         let mut http = reqwest::Client::builder()
             .timeout(config.timeout)
             .redirect(reqwest::redirect::Policy::none());

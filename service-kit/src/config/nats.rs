@@ -98,9 +98,9 @@ impl BrokerArgs {
     /// Connects in the background. Each attempt reads the credentials and certificates again.
     pub async fn connect(&self, service: &str) -> Result<Broker, StartError> {
         self.check()?;
-        // rustls panics if the build has two crypto providers and no default, as it has with the
-        // feature wal-tls.
-        let _ = async_nats::rustls::crypto::ring::default_provider().install_default();
+        // rustls panics if it has two crypto providers and no default, and any dependency of the
+        // service may have enabled a second one.
+        let _ = async_nats::rustls::crypto::aws_lc_rs::default_provider().install_default();
         let inbox_prefix = self.inbox_prefix(service)?;
         let this = self.clone();
         let mut options = ConnectOptions::with_auth_callback(move |nonce| {

@@ -9,7 +9,7 @@ use reqwest::Client;
 pub fn http_client() -> Client {
     // reqwest needs a provider of cryptography. An error means that another call installed one
     // already.
-    let _ = async_nats::rustls::crypto::ring::default_provider().install_default();
+    let _ = async_nats::rustls::crypto::aws_lc_rs::default_provider().install_default();
     // Tests use no TLS, and loading the system's root certificates is slow.
     Client::builder()
         .no_proxy()

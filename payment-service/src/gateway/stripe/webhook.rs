@@ -1,7 +1,7 @@
 //! Verifies Stripe's webhooks: <https://docs.stripe.com/webhooks#verify-manually>.
 
+use aws_lc_rs::hmac;
 use reqwest::header::HeaderMap;
-use ring::hmac;
 use serde_json::Value;
 use subtle::ConstantTimeEq;
 
