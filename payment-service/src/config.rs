@@ -10,7 +10,8 @@ use crate::gateway::GatewayConfig;
 
 /// Charges for orders and publishes an event for each change. You can give every setting as a flag
 /// or as an environment variable.
-#[derive(Debug, Parser)]
+// Without `Debug`, because that would print the gateway's secrets.
+#[derive(Parser)]
 #[command(name = "payment-service", version)]
 #[command(mut_arg("http_addr", |arg| arg.default_value("127.0.0.1:8081")))]
 #[command(mut_arg("admin_addr", |arg| arg.default_value("127.0.0.1:9081")))]

@@ -4,6 +4,7 @@
 //! event, or dies before the mark, the event simply stays unmarked in the outbox. Polling then
 //! claims the event, and takes care of any retries.
 
+use std::fmt;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
@@ -40,7 +41,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const TAKEOVER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How a relay reads the WAL.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 #[non_exhaustive]
 pub struct WalConfig {
     replication: watch::Sender<PgConnectOptions>,
@@ -50,6 +51,16 @@ pub struct WalConfig {
     /// If PostgreSQL keeps more WAL than this for the replication slot, the relay drops the slot,
     /// so that the WAL cannot fill the disk.
     pub max_retained_bytes: i64,
+}
+
+/// Leaves the connect options out, because sqlx would print their password.
+impl fmt::Debug for WalConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WalConfig")
+            .field("fallback_delay", &self.fallback_delay)
+            .field("max_retained_bytes", &self.max_retained_bytes)
+            .finish_non_exhaustive()
+    }
 }
 
 impl WalConfig {

@@ -4,6 +4,7 @@ mod args;
 mod command;
 mod nats;
 
+use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ pub use crate::value::{duration, secret};
 
 /// The settings of any service. A service flattens them into its own `Config` and sets the two
 /// addresses' defaults there, with `mut_arg`.
-#[derive(Debug, Clone, Args)]
+#[derive(Clone, Args)]
 pub struct ServiceConfig {
     /// What to do instead of serving.
     #[command(subcommand)]
@@ -82,6 +83,16 @@ pub struct ServiceConfig {
     /// The consumers.
     #[command(flatten)]
     pub(crate) consumer: ConsumerArgs,
+}
+
+/// Leaves most settings out, because several hold a password, and you may log your `Config`.
+impl fmt::Debug for ServiceConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ServiceConfig")
+            .field("http_addr", &self.http_addr)
+            .field("admin_addr", &self.admin_addr)
+            .finish_non_exhaustive()
+    }
 }
 
 impl ServiceConfig {
