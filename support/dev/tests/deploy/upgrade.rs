@@ -8,10 +8,11 @@ use uuid::Uuid;
 use super::{WAIT_TIMEOUT, publish_sample_taken};
 
 /// The first bytes of the checksums of the released migrations, which must never change.
-const RELEASED: [&str; 12] = [
+const RELEASED: [&str; 13] = [
     "6c7ac72d", "a9cbd680", "a88a2971", "73598821", "3705db01", // 0.1.0
     "500d35f3", "e8cc934f", "a5fa3eca", "353d704d", "d75aca18", // 0.2.0
     "01bfe9a8", "02e31786", // 0.3.0
+    "7f114c67", // 0.4.0
 ];
 
 /// How many migrations the first release had. Every later migration may only add to the schema.
