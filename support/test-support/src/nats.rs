@@ -64,6 +64,8 @@ pub struct Nats {
 #[derive(Debug, Clone)]
 struct Node {
     url: String,
+    /// Only the servers of a cluster have one.
+    monitoring_port: Option<u16>,
     server: Arc<Server>,
 }
 
@@ -71,6 +73,7 @@ impl Node {
     fn local(port: u16, server: Server) -> Self {
         Self {
             url: format!("nats://127.0.0.1:{port}"),
+            monitoring_port: None,
             server: Arc::new(server),
         }
     }
@@ -93,7 +96,11 @@ impl Nats {
         match KIND.external_url()? {
             Some(url) => {
                 let server = Arc::new(Server::External);
-                let nats = Self::of(vec![Node { url, server }]);
+                let nats = Self::of(vec![Node {
+                    url,
+                    monitoring_port: None,
+                    server,
+                }]);
                 nats.wait_until_ready().await?;
                 Ok(nats)
             }
@@ -162,16 +169,20 @@ impl Nats {
         let routes = [(); CLUSTER_SIZE].map(|()| format!("nats://127.0.0.1:{}", free_port()));
         let mut nodes = Vec::new();
         for (number, route) in routes.iter().enumerate() {
+            let monitoring_port = free_port();
             // With `--no_advertise`, a client knows only the servers in its URL. Otherwise a client
             // behind a proxy would escape the proxy's faults by connecting to another server.
             let flags = format!(
-                "--server_name {number} --cluster_name cluster --cluster {route} --routes {} --no_advertise",
+                "--server_name {number} --cluster_name cluster --cluster {route} --routes {} --no_advertise --http_port {monitoring_port}",
                 routes.join(",")
             );
             let flags = flags.split(' ').map(str::to_owned).collect();
             let port = free_port();
             let server = run_program(&program, port, flags, config)?;
-            nodes.push(Node::local(port, server));
+            nodes.push(Node {
+                monitoring_port: Some(monitoring_port),
+                ..Node::local(port, server)
+            });
         }
         let nats = Self::of(nodes);
         nats.wait_until_ready().await?;
@@ -273,6 +284,22 @@ impl Nats {
     /// The first server's data folder or container id. `None` for an external server.
     pub fn resource(&self) -> Option<String> {
         self.nodes[0].server.resource()
+    }
+
+    /// Fails unless each server answers 200 on `/healthz`. The servers must belong to a cluster.
+    pub async fn check_health(&self) -> anyhow::Result<()> {
+        for node in &self.nodes {
+            let port = node.monitoring_port.context("no monitoring port")?;
+            let url = format!("http://127.0.0.1:{port}/healthz");
+            let response = crate::http_client().get(url).send().await?;
+            anyhow::ensure!(response.status() == 200, response.text().await?);
+        }
+        Ok(())
+    }
+
+    /// The log of the first server, which must be a local one.
+    pub fn log(&self) -> anyhow::Result<String> {
+        self.nodes[0].server.log()
     }
 
     /// Does something to all servers at once.

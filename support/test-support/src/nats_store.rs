@@ -35,6 +35,13 @@ impl Nats {
         self.restart().await
     }
 
+    /// Moves the data of a stopped local server out of the way, and starts the server.
+    pub async fn restart_without_data(&self) -> anyhow::Result<()> {
+        self.before_next_start("mv store/jetstream store/jetstream.old")
+            .await?;
+        self.restart().await
+    }
+
     /// Stops the server gracefully, changes one bit at nine tenths of the first file of `stream`, and
     /// starts the server again. The stream must have a second file, or it would lose its end.
     ///
@@ -49,10 +56,28 @@ impl Nats {
                 if (position++ == start + 1) start += low + 256 * $i
             }
         }";
+        let find_offset = format!(
+            "test -s 2.blk
+             offset=$(od -An -v -tu1 1.blk | awk -v target=$(($(wc -c <1.blk) * 9 / 10)) '{FIND_RECORD}')"
+        );
+        self.change_bit(stream, &find_offset).await
+    }
+
+    /// Like [`Nats::damage_first_file`], but changes a bit in the first payload that has the JSON
+    /// string `value`. The broker skips that one message, and neither counts it nor logs it.
+    pub async fn damage_payload(&self, stream: &str, value: &str) -> anyhow::Result<()> {
+        let find_offset = format!(
+            r#"offset=$(LC_ALL=C tr -c ' -~' . <1.blk | awk '{{ print index($0, "\"{value}\"") }}')
+               test $offset -gt 0"#
+        );
+        self.change_bit(stream, &find_offset).await
+    }
+
+    /// `find_offset` is a script that sets `$offset` to a position in the file `1.blk`.
+    async fn change_bit(&self, stream: &str, find_offset: &str) -> anyhow::Result<()> {
         let script = format!(
             r#"cd store/jetstream/*/streams/{stream}/msgs
-               test -s 2.blk
-               offset=$(od -An -v -tu1 1.blk | awk -v target=$(($(wc -c <1.blk) * 9 / 10)) '{FIND_RECORD}')
+               {find_offset}
                byte=$(od -An -tu1 -j $offset -N 1 1.blk)
                printf "\\$(printf %o $((byte ^ 1)))" | dd of=1.blk bs=1 seek=$offset conv=notrunc"#
         );

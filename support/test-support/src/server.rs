@@ -143,6 +143,14 @@ impl Server {
         }
     }
 
+    /// All that a local server has logged, over all its starts.
+    pub(crate) fn log(&self) -> anyhow::Result<String> {
+        let Self::Process(process) = self else {
+            bail!("only a local server has a log file");
+        };
+        Ok(std::fs::read_to_string(process.folder.path().join(LOG))?)
+    }
+
     /// Waits for `ready`, failing early if the process exits.
     pub(crate) async fn wait_until(
         &self,

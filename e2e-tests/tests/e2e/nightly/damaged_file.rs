@@ -4,17 +4,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Context;
-use async_nats::jetstream::response::Response;
 use e2e_tests::Pair;
 use futures::{StreamExt, stream};
-use serde_json::{Value, json};
 use sqlx::PgPool;
 use test_support::outboxctl::Ctl;
 use test_support::{Nats, await_rows, eventually};
 use uuid::Uuid;
 
-use crate::support::WAIT_TIMEOUT;
-use crate::support::cluster::await_current_replicas;
+use crate::support::cluster::{await_current_replicas, let_server_lead};
 use crate::support::health::await_healthy;
 use crate::support::outboxctl::{orders_ctl, payments_ctl};
 
@@ -62,7 +59,7 @@ async fn a_hole_in_one_replica_is_repaired_although_only_healthy_replicas_answer
     await_current_replicas(&pair.nats).await;
 
     damaged.damage_first_file("ORDERS").await.unwrap();
-    let_first_server_lead(&pair.nats).await;
+    let_server_lead(&pair.nats, 0).await;
     pair.payments[0].restart().await.unwrap();
 
     let lost = await_hole(&pair, "ORDERS", &pair.orders_db).await;
@@ -72,7 +69,7 @@ async fn a_hole_in_one_replica_is_repaired_although_only_healthy_replicas_answer
     await_current_replicas(&pair.nats).await;
     assert_republish_repairs(&pair, &orders_ctl(&pair), lost).await;
 
-    let_first_server_lead(&pair.nats).await;
+    let_server_lead(&pair.nats, 0).await;
     let jetstream = pair.nats.jetstream().await.unwrap();
     let stream = jetstream.get_stream("ORDERS").await.unwrap();
     assert_eq!(stream.cached_info().state.deleted_count, None);
@@ -150,24 +147,4 @@ async fn await_count(db: &PgPool, sql: &'static str, expected: i64) {
         },
     )
     .await;
-}
-
-/// Makes the first server the leader of `ORDERS` and of its durable consumer.
-async fn let_first_server_lead(nats: &Nats) {
-    for (kind, name) in [("STREAM", "ORDERS"), ("CONSUMER", "ORDERS.payment-service")] {
-        eventually(3 * WAIT_TIMEOUT, "the first server leads", async || {
-            let jetstream = nats.jetstream().await?;
-            let info: Value = jetstream
-                .request(format!("{kind}.INFO.{name}"), &json!({}))
-                .await?;
-            if info["cluster"]["leader"] == "0" {
-                return Ok(());
-            }
-            let step_down = format!("{kind}.LEADER.STEPDOWN.{name}");
-            let successor = json!({"placement": {"preferred": "0"}});
-            let response: Response<Value> = jetstream.request(step_down, &successor).await?;
-            anyhow::bail!("{} after {response:?}", info["cluster"])
-        })
-        .await;
-    }
 }

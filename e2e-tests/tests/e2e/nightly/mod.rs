@@ -2,5 +2,6 @@
 //! nightly stage.
 
 mod damaged_file;
+mod damaged_replica;
 mod move_to_a_cluster;
 mod nemesis;

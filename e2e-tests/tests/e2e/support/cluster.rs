@@ -1,7 +1,9 @@
 //! The state of a broker that is a cluster.
 
+use async_nats::jetstream::response::Response;
 use e2e_tests::STREAMS;
 use futures::TryStreamExt;
+use serde_json::{Value, json};
 use test_support::{Nats, eventually};
 
 use super::WAIT_TIMEOUT;
@@ -28,4 +30,25 @@ pub async fn await_current_replicas(nats: &Nats) {
         Ok(())
     })
     .await;
+}
+
+/// Makes this server the leader of `ORDERS` and of its durable consumer.
+pub async fn let_server_lead(nats: &Nats, server: usize) {
+    let server = server.to_string();
+    for (kind, name) in [("STREAM", "ORDERS"), ("CONSUMER", "ORDERS.payment-service")] {
+        eventually(3 * WAIT_TIMEOUT, "the server leads", async || {
+            let jetstream = nats.jetstream().await?;
+            let info: Value = jetstream
+                .request(format!("{kind}.INFO.{name}"), &json!({}))
+                .await?;
+            if info["cluster"]["leader"] == server {
+                return Ok(());
+            }
+            let step_down = format!("{kind}.LEADER.STEPDOWN.{name}");
+            let successor = json!({"placement": {"preferred": server}});
+            let response: Response<Value> = jetstream.request(step_down, &successor).await?;
+            anyhow::bail!("{} after {response:?}", info["cluster"])
+        })
+        .await;
+    }
 }
