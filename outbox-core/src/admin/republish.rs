@@ -140,8 +140,11 @@ async fn missing_in_stream(
         // Record the loss now, in case the reconciler has not noticed it yet. Requeuing removes
         // the marks, which are the only evidence of it.
         stream::report_purge(&operator.db, &stream).await?;
-        let deleted = holes::deleted_sequences(&stream).await?;
-        holes::report_holes(&operator.db, name, &deleted).await?;
+        // The scan below finds the events of a hole even without an incident.
+        if !holes::has_too_many_deleted(&stream) {
+            let deleted = holes::deleted_sequences(&stream).await?;
+            holes::report_holes(&operator.db, name, &deleted).await?;
+        }
     }
     // Leave out the events in the last 1 % of `max_age`. Their messages may expire during the scan,
     // and would then look purged.

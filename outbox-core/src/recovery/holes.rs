@@ -12,6 +12,7 @@
 //! events that it finds. An erasure deletes messages too, but it first deletes their events with
 //! their marks, so the check finds nothing for an erased message.
 
+use std::mem::replace;
 use std::time::Duration;
 
 use async_nats::jetstream::stream::Stream;
@@ -27,15 +28,25 @@ use crate::recovery::incidents::{self, IncidentKind, LostRange, is_in_accepted_p
 /// list has 100,000 entries, and changes between any two passes.
 const MIN_INTERVAL: Duration = Duration::from_secs(30);
 
+/// The longest list that we fetch. The broker cannot send the list in pages. After an administrator
+/// has purged nine million messages of another subject, it would fit neither into a relay's memory
+/// nor into the broker's buffer for our connection, and the broker would drop that connection.
+const MAX_DELETED: u64 = 500_000;
+
 /// Decides when the list of deleted messages must be fetched again.
 #[derive(Debug, Default)]
 pub(super) struct HoleCheck {
+    /// When the last fetch began. A fetch that fails counts too, because it may have cost us the
+    /// connection, and each reconnect starts a new pass.
+    last_attempt: Option<Instant>,
+    /// The last fetch that has succeeded.
     last_fetch: Option<Fetch>,
+    /// True while the list is too long, so that this is logged once and not in each pass.
+    is_suspended: bool,
 }
 
 #[derive(Debug)]
 struct Fetch {
-    at: Instant,
     conditions: Conditions,
     /// The lowest sequence in the list. Once that entry has left the list with the beginning of the
     /// stream, a new hole could take its place without changing the count.
@@ -67,25 +78,42 @@ impl HoleCheck {
             leader: info.cluster.clone().and_then(|cluster| cluster.leader),
             connection,
         };
-        if conditions.deleted_count == 0 {
+        let was_suspended = replace(&mut self.is_suspended, has_too_many_deleted(stream));
+        if self.is_suspended && !was_suspended {
+            tracing::warn!(
+                stream = info.config.name,
+                deleted = conditions.deleted_count,
+                limit = MAX_DELETED,
+                "the stream has too many deleted messages to list, so the reconciler does not look for holes; \
+                 outboxctl audit still finds their events"
+            );
+        }
+        if self.is_suspended || conditions.deleted_count == 0 {
             return Ok(());
         }
-        if let Some(last) = &self.last_fetch {
-            let is_unchanged =
-                last.conditions == conditions && last.first_deleted > info.state.first_sequence;
-            if is_unchanged || last.at.elapsed() < MIN_INTERVAL {
-                return Ok(());
-            }
+        let is_unchanged = self.last_fetch.as_ref().is_some_and(|last| {
+            last.conditions == conditions && last.first_deleted > info.state.first_sequence
+        });
+        let is_too_soon = self
+            .last_attempt
+            .is_some_and(|at| at.elapsed() < MIN_INTERVAL);
+        if is_unchanged || is_too_soon {
+            return Ok(());
         }
+        self.last_attempt = Some(Instant::now());
         let deleted = deleted_sequences(stream).await?;
         report_holes(db, &info.config.name, &deleted).await?;
         self.last_fetch = Some(Fetch {
-            at: Instant::now(),
             conditions,
             first_deleted: deleted.iter().copied().min().unwrap_or(0),
         });
         Ok(())
     }
+}
+
+/// Returns true if the list of [`deleted_sequences`] is too long to fetch.
+pub(crate) fn has_too_many_deleted(stream: &Stream) -> bool {
+    stream.cached_info().state.deleted_count.unwrap_or(0) > MAX_DELETED
 }
 
 /// Fetches the sequences that the stream lacks between its first and its last message.

@@ -4,9 +4,10 @@ use async_nats::jetstream::stream::Stream;
 use futures::{FutureExt, StreamExt};
 use outbox_core::admin::{self, DryRun, Operator};
 use outbox_core::db::write_source;
+use outbox_core::internal::StreamCheck;
 use outbox_core::{AggregateId, Broker};
 use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain};
-use test_support::{await_rows, eventually};
+use test_support::{Nats, await_rows, eventually};
 use tokio::task::unconstrained;
 use uuid::Uuid;
 
@@ -24,7 +25,11 @@ struct Fixture {
 impl Fixture {
     /// An outbox that has published ten events.
     async fn new() -> Self {
-        let outbox = TestOutbox::new().await;
+        Self::on(Nats::shared().await.unwrap()).await
+    }
+
+    async fn on(nats: &Nats) -> Self {
+        let outbox = TestOutbox::on(nats).await;
         write_source(&outbox.db, &outbox.name).await.unwrap();
         let fixture = Self {
             stream: outbox
@@ -52,6 +57,26 @@ impl Fixture {
         for sequence in sequences {
             self.stream.delete_message(*sequence).await.unwrap();
         }
+    }
+
+    /// Leaves this many deleted messages in the middle of the stream, none of which is an event.
+    async fn purge_other_subject(&self, messages: u64) {
+        let jetstream = &self.outbox.jetstream;
+        let client = jetstream.client();
+        let subject = format!("{}.Other", self.outbox.name.subject_prefix);
+        for remaining in (0..messages).rev() {
+            // Waiting for an ack now and then keeps the broker's queue from overflowing.
+            if remaining % 2_000 == 0 {
+                let sent = jetstream.publish(subject.clone(), "".into()).await;
+                sent.unwrap().await.unwrap();
+            } else {
+                client.publish(subject.clone(), "".into()).await.unwrap();
+            }
+        }
+        self.publish(1).await;
+        self.stream.purge().filter(subject).await.unwrap();
+        let state = self.stream.get_info().await.unwrap().state;
+        assert_eq!(state.deleted_count, Some(messages));
     }
 
     /// Runs the check as a process does that has just started, and asserts all incidents.
@@ -149,17 +174,7 @@ async fn a_long_list_of_erased_messages_is_fetched_rarely_and_hides_no_hole() {
     let Fixture { outbox, stream, .. } = &fixture;
     // To the check, an erased message is a deleted message without a mark. A purge of one subject
     // makes 100,000 of those much faster than `erase`.
-    let subject = format!("{}.Erased", outbox.name.subject_prefix);
-    futures::stream::iter(0..ERASED)
-        .for_each_concurrent(500, async |_| {
-            let sent = outbox.jetstream.publish(subject.clone(), "".into()).await;
-            sent.unwrap().await.unwrap();
-        })
-        .await;
-    fixture.publish(1).await;
-    stream.purge().filter(subject).await.unwrap();
-    let state = stream.get_info().await.unwrap().state;
-    assert_eq!(state.deleted_count, Some(ERASED));
+    fixture.purge_other_subject(ERASED).await;
 
     let client = outbox.jetstream.client();
     let info_requests = format!("$JS.API.STREAM.INFO.{}", outbox.name.name);
@@ -191,4 +206,40 @@ async fn a_long_list_of_erased_messages_is_fetched_rarely_and_hides_no_hole() {
     .await;
     assert_eq!(new_fetches().await, 1, "five changes share one fetch");
     await_rows(&outbox.db, INCIDENTS, &["stream_purged,2,6,5,t"]).await;
+}
+
+/// With this buffer, a list of 30,000 entries ends a connection, as nine million do by default.
+const SMALL_BUFFER: &str = "max_payload: 64KB, max_pending: 64KB";
+
+#[tokio::test]
+#[ignore = "long drill"]
+async fn a_list_above_the_limit_is_not_fetched_and_republish_still_fills_a_hole() {
+    let nats = Nats::single(SMALL_BUFFER).await.unwrap();
+    let fixture = Fixture::on(&nats).await;
+    fixture.purge_other_subject(500_000).await;
+    fixture.delete(&[3]).await;
+
+    fixture.assert_incidents(&[]).await;
+
+    assert_eq!(fixture.republish().await, 1);
+    assert_eq!(fixture.broker.connections(), 1);
+}
+
+#[tokio::test]
+#[ignore = "long drill"]
+async fn a_fetch_that_has_cost_the_connection_is_not_repeated_at_once() {
+    let nats = Nats::single(SMALL_BUFFER).await.unwrap();
+    let fixture = Fixture::on(&nats).await;
+    fixture.purge_other_subject(30_000).await;
+    let outbox = &fixture.outbox;
+    let check = StreamCheck::new(
+        outbox.db.clone(),
+        outbox.stream(),
+        Some(outbox.relay().inner),
+    );
+    check.verify().await.unwrap_err();
+
+    check.verify().await.unwrap();
+
+    assert_eq!(fixture.broker.connections(), 2);
 }
