@@ -48,24 +48,37 @@ pub async fn migrate(db: &PgPool) -> Result<(), SetupError> {
 /// rows too, and the outbox would then take events and never publish them.
 pub async fn run_library_migrations(db: &PgPool) -> Result<(), SetupError> {
     run_migrations(db, &migrations()).await?;
-    with_db_timeout(sqlx::raw_sql(RESTORE_SINGLE_ROWS).execute(db)).await?;
+    for table in SINGLE_ROW_TABLES {
+        with_db_timeout(restore_single_row(db, table)).await?;
+    }
     Ok(())
 }
 
-/// It looks before it inserts, so that an intact database needs no privilege to write.
-const RESTORE_SINGLE_ROWS: &str = "
-DO $$
-DECLARE
-    name text;
-    has_row boolean;
-BEGIN
-    FOREACH name IN ARRAY '{outbox_stream_epoch, outbox_retention_watermark, outbox_reconciled_epoch}'::text[] LOOP
-        EXECUTE format('SELECT EXISTS (SELECT FROM %I)', name) INTO has_row;
-        IF NOT has_row THEN
-            EXECUTE format('INSERT INTO %I DEFAULT VALUES ON CONFLICT DO NOTHING', name);
-        END IF;
-    END LOOP;
-END $$";
+const SINGLE_ROW_TABLES: [&str; 3] = [
+    "outbox_stream_epoch",
+    "outbox_retention_watermark",
+    "outbox_reconciled_epoch",
+];
+
+async fn restore_single_row(db: &PgPool, table: &str) -> sqlx::Result<()> {
+    // Look first, so that an intact database needs no privilege to write.
+    let has_row = AssertSqlSafe(format!("SELECT EXISTS (SELECT FROM {table})"));
+    if sqlx::query_scalar(has_row).fetch_one(db).await? {
+        return Ok(());
+    }
+    // The table is also empty while `pg_restore` is half done, and the real row would then become
+    // a second one. `pg_restore` creates a primary key after its rows. So we name the key's
+    // column, which makes the statement fail for as long as the key is missing.
+    let insert = format!("INSERT INTO {table} DEFAULT VALUES ON CONFLICT (only_row) DO NOTHING");
+    let inserted = sqlx::query(AssertSqlSafe(insert)).execute(db).await?;
+    if inserted.rows_affected() > 0 {
+        tracing::warn!(
+            table,
+            "a table of the library had lost its only row; migrate has put the row back"
+        );
+    }
+    Ok(())
+}
 
 /// The migrations of the outbox and inbox tables. sqlx records them in a table of their own, so
 /// that a service's migrations can have the same numbers.

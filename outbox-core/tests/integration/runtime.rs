@@ -168,6 +168,29 @@ async fn migrate_makes_a_database_work_again_after_a_cleaner_has_truncated_it() 
     running.stop().await;
 }
 
+#[tokio::test]
+async fn migrate_inserts_nothing_while_a_restore_is_half_done() {
+    let db = &TestOutbox::new().await.db;
+    for table in [
+        "outbox_stream_epoch",
+        "outbox_retention_watermark",
+        "outbox_reconciled_epoch",
+    ] {
+        // `pg_restore` creates the tables first, then their rows, and then their keys.
+        let first_half =
+            format!("TRUNCATE {table}; ALTER TABLE {table} DROP CONSTRAINT {table}_pkey");
+        run(db, &first_half).await;
+
+        outbox_core::migrate(db).await.unwrap_err();
+
+        let second_half = format!(
+            "INSERT INTO {table} DEFAULT VALUES; ALTER TABLE {table} ADD PRIMARY KEY (only_row)"
+        );
+        run(db, &second_half).await;
+        outbox_core::migrate(db).await.unwrap();
+    }
+}
+
 struct Things;
 
 impl Repairer for Things {

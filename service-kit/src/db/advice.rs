@@ -43,6 +43,9 @@ fn advice(error: &sqlx::Error) -> Option<&'static str> {
             "3D000" => {
                 "create the database with CREATE DATABASE, or correct its name in DATABASE_URL"
             }
+            "42P10" => {
+                "if this database is being restored, wait until the restore has created its keys"
+            }
             "42501" => {
                 "the role that migrates must own the database or its schema, and every other role needs the privileges in grants.sql"
             }
