@@ -9,7 +9,7 @@ use std::future::ready;
 use std::mem::replace;
 use std::panic::catch_unwind;
 use std::str::FromStr;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -96,6 +96,8 @@ pub struct Broker {
     /// The servers' hosts and ports, for error messages.
     servers: Arc<str>,
     last_report: Arc<Mutex<String>>,
+    /// True if the broker has denied the subscription for replies on the current connection.
+    are_replies_denied: Arc<AtomicBool>,
 }
 
 impl Broker {
@@ -138,12 +140,17 @@ impl Broker {
         let (sender, connected) = watch::channel(());
         let last_report = Arc::<Mutex<String>>::default();
         let last = last_report.clone();
+        let are_replies_denied = Arc::<AtomicBool>::default();
         let client = options
             .request_timeout(Some(REQUEST_TIMEOUT))
             .ping_interval(PING_INTERVAL)
             .retry_on_initial_connect()
             .max_reconnects(None)
-            .event_callback(report_events(sender, last_report.clone()))
+            .event_callback(report_events(
+                sender,
+                last_report.clone(),
+                are_replies_denied.clone(),
+            ))
             // We do not choose a server here. We use this callback because no other callback sees
             // why a connection failed, for example because of an unknown CA.
             .reconnect_to_server_callback(move |servers, _| {
@@ -170,6 +177,7 @@ impl Broker {
             connected,
             servers: hosts.join(",").into(),
             last_report,
+            are_replies_denied,
         })
     }
 
@@ -289,20 +297,23 @@ impl Broker {
     /// the stream does not exist, and with `BrokerError::Request` while it has no leader.
     #[doc(hidden)]
     pub async fn stream(&self, name: &str) -> Result<stream::Stream, BrokerError> {
-        let stream = self.jetstream(REQUEST_TIMEOUT)
-            .get_stream(name)
-            .await
-            .map_err(|error| match error.kind() {
-                GetStreamErrorKind::JetStream(cause)
-                    if cause.error_code() == ErrorCode::STREAM_NOT_FOUND =>
-                {
-                    BrokerError::NoStream(name.to_owned())
-                }
-                _ if self.is_connected() && !self.client.server_info().jetstream => BrokerError::request(format!(
+        let response = self.jetstream(REQUEST_TIMEOUT).get_stream(name).await;
+        if response.is_err() {
+            self.reconnect_if_replies_are_denied().await?;
+        }
+        let stream = response.map_err(|error| match error.kind() {
+            GetStreamErrorKind::JetStream(cause)
+                if cause.error_code() == ErrorCode::STREAM_NOT_FOUND =>
+            {
+                BrokerError::NoStream(name.to_owned())
+            }
+            _ if self.is_connected() && !self.client.server_info().jetstream => {
+                BrokerError::request(format!(
                     "{error}; this NATS server runs without JetStream, so start it with --jetstream"
-                )),
-                _ => BrokerError::request(error),
-            })?;
+                ))
+            }
+            _ => BrokerError::request(error),
+        })?;
         // While a stream of a cluster has no leader, each replica answers with its own state. A
         // replica that lags ends at message 90 although the stream has 100, and the reconciler
         // would take that for a loss.
@@ -312,6 +323,28 @@ impl Broker {
             return Err(BrokerError::request(format!("stream {name} has no leader")));
         }
         Ok(stream)
+    }
+
+    /// Starts a new connection, and fails, if no reply can arrive on the current one. Without this:
+    ///
+    /// 1. An administrator reloads the broker with a mistake in our permissions, and the broker
+    ///    removes the one subscription on which the client receives all replies.
+    /// 2. The administrator corrects the mistake.
+    /// 3. async-nats subscribes again only on a new connection, so every request still times out.
+    ///
+    /// The reconciler and the consumers ask for their stream after each failure, so it is enough to
+    /// call this there. Each call follows a request that has timed out, which spaces the reconnects.
+    async fn reconnect_if_replies_are_denied(&self) -> Result<(), BrokerError> {
+        if !self.are_replies_denied.swap(false, Ordering::Relaxed) {
+            return Ok(());
+        }
+        self.client
+            .force_reconnect()
+            .await
+            .map_err(BrokerError::request)?;
+        Err(BrokerError::request(
+            "this NATS user may not subscribe to its replies; the log names the subject",
+        ))
     }
 
     /// Fetches the message at `sequence`. Returns `None` if the stream holds no message there.
@@ -427,13 +460,18 @@ pub fn url_credentials(url: &str) -> Result<Auth, BrokerError> {
 fn report_events(
     connected: watch::Sender<()>,
     last: Arc<Mutex<String>>,
+    are_replies_denied: Arc<AtomicBool>,
 ) -> impl Fn(async_nats::Event) -> std::future::Ready<()> + Send + Sync {
     move |event| {
         let report = event.to_string();
         let mut last = lock(&last);
         let changed = *last != report;
+        if is_denial_of_replies(&report) {
+            are_replies_denied.store(true, Ordering::Relaxed);
+        }
         match event {
             async_nats::Event::Connected => {
+                are_replies_denied.store(false, Ordering::Relaxed);
                 tracing::info!("connected to the broker");
                 connected.send_replace(());
             }
@@ -458,4 +496,11 @@ fn report_events(
         *last = report;
         ready(())
     }
+}
+
+/// Recognises `Permissions Violation for Subscription to "_INBOX_shop.a1.b2.*"`. The subscription
+/// for replies is our only one with a wildcard. A service can work without another subscription,
+/// such as that to `_PEERS`, and a reconnect would then only disturb it.
+fn is_denial_of_replies(report: &str) -> bool {
+    report.contains("Permissions Violation for Subscription") && report.contains(".*\"")
 }

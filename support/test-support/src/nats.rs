@@ -45,7 +45,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts the server in `$@`, after the script of [`Nats::before_next_start`].
 const ENTRYPOINT: &str = r#"set -e; if [ -f hook ]; then sh -e hook; rm hook; fi; if [ -f nats.conf ]; then set -- "$@" -c nats.conf; fi
-       exec "$@" --jetstream --store_dir "$PWD/store""#;
+       echo $$ >pid; exec "$@" --jetstream --store_dir "$PWD/store""#;
 
 pub(crate) const CLUSTER_SIZE: usize = 3;
 
@@ -320,10 +320,15 @@ impl Nats {
 
     /// Stops the broker gracefully, and starts it with this configuration.
     pub async fn restart_with(&self, config: &str) -> anyhow::Result<()> {
-        self.before_next_start(&format!("cat > nats.conf <<'CONFIG'\n{config}\nCONFIG"))
-            .await?;
+        self.before_next_start(&write_config(config)).await?;
         self.stop().await?;
         self.restart().await
+    }
+
+    /// Tells a broker that was started with a configuration to load this one, without a restart.
+    pub async fn reload_with(&self, config: &str) -> anyhow::Result<()> {
+        let command = format!("{}\nkill -HUP $(cat pid)", write_config(config));
+        self.on_each(|server| server.shell(&command)).await
     }
 
     /// Removes the files of a durable from the running broker, as a deletion does that races with
@@ -358,6 +363,11 @@ impl Nats {
     pub async fn thaw(&self) -> anyhow::Result<()> {
         self.on_each(Server::thaw).await
     }
+}
+
+/// Returns a script that writes a server's configuration file.
+fn write_config(config: &str) -> String {
+    format!("cat > nats.conf <<'CONFIG'\n{config}\nCONFIG")
 }
 
 fn run_program(
