@@ -142,15 +142,17 @@ impl<'a> Pull<'a> {
     /// for 250 and received 30, and the status says that 210 are pending. Then 10 are on their way.
     /// An error such as "Server Shutdown" has no such number, so `remaining` stays as it is.
     fn note_status(&mut self, message: &Message) {
+        // A reply without a status comes from another client, such as a tool that subscribes to `>`
+        // and answers everything. The broker still has our request, and will deliver to it.
+        let Some(status) = message.status else {
+            return;
+        };
         let pending = message
             .headers
             .as_ref()
             .and_then(|headers| headers.get(PENDING_MESSAGES)?.as_str().parse().ok());
         self.remaining = self.remaining.saturating_sub(pending.unwrap_or(0));
-        match (
-            message.status.unwrap_or_default(),
-            message.description.as_deref().unwrap_or_default(),
-        ) {
+        match (status, message.description.as_deref().unwrap_or_default()) {
             (StatusCode::TIMEOUT, _) | (_, "Batch Completed" | "Message Size Exceeds MaxBytes") => {
             }
             (status, reason) => {

@@ -330,6 +330,15 @@ pub(crate) fn server_error(error: &dyn Error) -> Option<&jetstream::Error> {
 }
 
 fn classify(error: PublishError) -> PublishFailure {
+    if error
+        .source()
+        .is_some_and(<dyn Error>::is::<serde_json::Error>)
+    {
+        let problem = format!(
+            "the reply is no ack, so another client may be answering on this subject: {error}"
+        );
+        return PublishFailure::new(FailureKind::Transient, problem);
+    }
     let server_error = server_error(&error).cloned();
     let kind = match error.kind() {
         PublishErrorKind::TimedOut => FailureKind::Timeout,

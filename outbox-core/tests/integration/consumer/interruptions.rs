@@ -1,5 +1,6 @@
 //! An interrupted consumer resumes, and counts no attempt.
 
+use futures::StreamExt;
 use futures::future::try_join_all;
 use outbox_core::consumer::Consumer;
 use outbox_core::{Outbox, Outcome};
@@ -168,4 +169,30 @@ async fn a_lookup_does_not_fail_on_connections_that_the_database_has_closed() {
         .await
         .unwrap();
     inbox.await_effects(&["1"]).await;
+}
+
+#[tokio::test]
+async fn a_reply_of_another_client_does_not_end_a_pull() {
+    let outbox = TestOutbox::new().await;
+    let inbox = Inbox::subscribed_to(&outbox).await;
+    let stranger = outbox.jetstream.client();
+    let pulls = format!("$JS.API.CONSUMER.MSG.NEXT.{}.*", outbox.name.name);
+    let mut pulls = stranger.subscribe(pulls).await.unwrap();
+    let running = inbox.run(|_| ()).await;
+
+    let consumer = format!("consumer test-service of {}", outbox.name.name);
+    // If a pull fails, the failure is still reported when the next pull begins.
+    for _ in 0..3 {
+        let pull = tokio::time::timeout(WAIT_TIMEOUT, pulls.next()).await;
+        assert!(!inbox.health.is_failing(&consumer));
+        let reply = pull.unwrap().unwrap().reply.unwrap();
+        stranger.publish(reply, "+ACK".into()).await.unwrap();
+    }
+
+    outbox
+        .append_payload(Uuid::now_v7(), 1, json!("apply"))
+        .await;
+    drain(&outbox.relay()).await;
+    inbox.await_effects(&["1"]).await;
+    running.stop().await;
 }
