@@ -103,7 +103,15 @@ impl BrokerStatus {
                 status.errors.push(reason);
             }
             match stream_status(broker, &stream.spec().name).await {
-                Ok(stream) => status.stream = Some(stream),
+                Ok(stream) => {
+                    for consumer in &stream.silent_consumers {
+                        status.errors.push(format!(
+                            "the consumer {consumer} of {} does not respond: check that all servers of the broker are up",
+                            stream.name
+                        ));
+                    }
+                    status.stream = Some(stream);
+                }
                 Err(error) => status.errors.push(error_chain(&error)),
             }
         }

@@ -2,9 +2,9 @@
 
 use async_nats::jetstream::consumer::pull;
 use outbox_core::db::write_source;
-use test_support::Nats;
 use test_support::outboxctl::{Ctl, published_outbox};
-use test_support::things::{TestOutbox, drain, run};
+use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain, run};
+use test_support::{Nats, eventually};
 use uuid::Uuid;
 
 #[tokio::test]
@@ -64,7 +64,7 @@ async fn erase_waits_for_the_first_checkpoint_of_the_producers_reconciler() {
 /// got the event yet.
 #[tokio::test]
 #[ignore = "needs a local NATS binary"]
-async fn erase_refuses_while_a_consumer_of_a_cluster_does_not_respond() {
+async fn a_consumer_that_does_not_respond_stops_erase_and_is_named_by_status_and_audit() {
     let nats = Nats::cluster("").await.unwrap();
     let outbox = TestOutbox::on(&nats).await;
     write_source(&outbox.db, &outbox.name).await.unwrap();
@@ -88,4 +88,18 @@ async fn erase_refuses_while_a_consumer_of_a_cluster_does_not_respond() {
     ctl.await_erase_refusal("thing", key, "does not respond: try again")
         .await;
     assert_eq!(outbox.count("true").await, 1);
+
+    let silent = format!("the consumer slow of {stream} does not respond");
+    ctl.await_problem(&silent).await;
+    // The audit fails if the cluster puts the audit's own reader on the dead server.
+    let audit = eventually(3 * WAIT_TIMEOUT, "the audit ends", async || {
+        let output = ctl.run(&["audit", "--json"]).await;
+        if output.code == 0 {
+            Ok(output.json())
+        } else {
+            Err(output)
+        }
+    })
+    .await;
+    assert!(audit["notes"].to_string().contains(&silent), "{audit}");
 }

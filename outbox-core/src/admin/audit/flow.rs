@@ -68,6 +68,12 @@ pub(crate) async fn compare_flow(
         ));
     }
 
+    for consumer in &stream.silent_consumers {
+        audit.note(format!(
+            "the consumer {consumer} of {name} does not respond"
+        ));
+    }
+
     let is_unknown = |id: &Uuid| outbox.binary_search(id).is_err();
     for (id, origin) in stream.own_events().filter(|(id, _)| is_unknown(id)) {
         if let Some(time) = created_at(*id)
@@ -254,6 +260,7 @@ struct StreamContents {
     events: Vec<(Uuid, Origin)>,
     max_age: Option<Duration>,
     durables: Vec<String>,
+    silent_consumers: Vec<String>,
 }
 
 impl StreamContents {
@@ -278,11 +285,13 @@ impl StreamContents {
                     .into_iter()
                     .map(|durable| durable.name)
                     .collect(),
+                silent_consumers: status.silent_consumers,
             }),
             Err(BrokerError::NoStream(_)) => Ok(Self {
                 events,
                 max_age: None,
                 durables: Vec::new(),
+                silent_consumers: Vec::new(),
             }),
             Err(error) => Err(error),
         }
