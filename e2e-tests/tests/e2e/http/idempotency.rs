@@ -249,3 +249,17 @@ async fn a_key_is_one_to_255_visible_characters_sent_once() {
     refuse(&[b"same", b"same"]).await;
     assert_eq!(orders.orders_and_events_of(customer).await, (0, 0));
 }
+
+/// Under the database's own collation, another C library would sort the keys differently, and the
+/// index would no longer find them.
+#[tokio::test]
+async fn the_index_of_the_keys_does_not_depend_on_the_collation_of_the_database() {
+    let mut db = SharedService::order_service().await.db().await;
+    let collation = "SELECT collname::text FROM pg_index JOIN pg_collation ON oid = indcollation[0]
+                     WHERE indexrelid = 'idempotency_keys_pkey'::regclass";
+    let collation: String = sqlx::query_scalar(collation)
+        .fetch_one(&mut db)
+        .await
+        .unwrap();
+    assert_eq!(collation, "C");
+}
