@@ -218,6 +218,10 @@ spec:
         # The parked events of payment-service are left out, because they normally wait for the gateway. The last two
         # conditions find a service that cannot read its stream, and so cannot report its lag either. They use `changes`
         # of the sum, because a counter that begins with 1 has no rate.
+        #
+        # Those two conditions need both services in the same namespace, and fire all the time otherwise. If each service
+        # has a namespace of its own, write `unless on ()` in both. With several such installations, also copy the rule
+        # for each, and name the right namespace in each selector.
         - alert: OrdersStuck
           expr: |
             group by (namespace, service) (

@@ -1,5 +1,6 @@
 //! Metrics, traces, alerts and dashboards.
 
+mod adapted_rules;
 mod alerts;
 mod dashboards;
 mod metrics;
