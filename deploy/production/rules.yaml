@@ -178,7 +178,9 @@ spec:
         # If a service has no pod, Prometheus has no target to scrape, so TaskDown cannot fire. The first condition
         # finds a service that was scraped within the last day and is now gone. Add an `absent` line for each of your
         # services, so that the alert also fires for a service that never starts. Such a line is content with a service
-        # in any namespace, so with several installations, write one line for each, and name its namespace in the line.
+        # in any namespace, so with several installations, write one line for each, in this form:
+        # `or on (namespace, job) absent(up{namespace="staging", job="shop-service"})`. With `on (job)` alone, an absent
+        # staging would hide an absent production.
         - alert: ServiceAbsent
           expr: |
             (group by (namespace, job) (last_over_time(up{job=~".+-(service|relay)"}[1d])) unless group by (namespace, job) (up))

@@ -98,7 +98,7 @@ impl Skeleton<'_> {
             .lines()
             .skip_while(|line| line.starts_with('#'))
             .take_while(|line| line.trim() != "- name: payments")
-            .filter(|line| !line.contains(" absent(up{"))
+            .filter(|line| !line.trim().starts_with("or on (job) absent("))
             .collect();
         Ok(format!(
             "# The alerts of your services, for the Prometheus Operator.\n{}",

@@ -52,3 +52,20 @@ async fn with_a_namespace_for_each_service_only_stuck_orders_fire() {
     assert_fires_for(&rules, "OrdersStuck", &series, &[]).await;
     assert_fires_for(&rules, "OrdersStuck", &series[..3], &["orders"]).await;
 }
+
+#[tokio::test]
+#[ignore = "needs Prometheus"]
+async fn an_absent_staging_does_not_hide_an_absent_production() {
+    let staging = advice("or on");
+    let production = staging.replace("staging", "production");
+    let rules = read(RULES)
+        .replace(r#"or on (job) absent(up{job="order-service"})"#, &staging)
+        .replace(
+            r#"or on (job) absent(up{job="payment-service"})"#,
+            &production,
+        );
+
+    assert_fires_for(&rules, "ServiceAbsent", &[], &["production", "staging"]).await;
+    let running = "up{namespace='staging', job='shop-service'}";
+    assert_fires_for(&rules, "ServiceAbsent", &[running], &["production"]).await;
+}
