@@ -197,16 +197,16 @@ impl Stack {
                 );
             }
         }
-        let mut server_errors = 0;
+        let mut server_errors = BTreeMap::<u16, u32>::new();
         let response = wait_until(*WAIT_TIMEOUT, "the request gets a response", async || {
             let response = copy().send().await.map_err(|error| error.to_string())?;
             let status = response.status();
             let summary = format!("{} got {status}", response.url().path());
             let body = response.text().await.map_err(|error| error.to_string())?;
             if status.is_server_error() {
-                server_errors += u32::from(status == StatusCode::INTERNAL_SERVER_ERROR);
+                *server_errors.entry(status.as_u16()).or_default() += 1;
                 return Err(format!(
-                    "{summary}; responses with 500 so far: {server_errors}"
+                    "{summary}; responses so far, by status: {server_errors:?}"
                 ));
             }
             assert!(is_expected(&status), "{summary}: {body}");
