@@ -25,7 +25,9 @@ impl<F: AsyncFn(&Stack, Uuid)> Scenario<F> {
             expected_events: Vec::new(),
         };
         let id = Uuid::now_v7();
-        scenario.run_to_end(stack, &[id]).await?;
+        if let Err(error) = scenario.run_to_end(stack, &[id]).await {
+            return Err(stack.mention_skipped_events(error).await);
+        }
         scenario.expected_events = events_of(stack, id).await?;
         stack.ensure_no_problem().await?;
         Ok(scenario)

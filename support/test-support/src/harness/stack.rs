@@ -302,6 +302,20 @@ impl Stack {
         Ok(())
     }
 
+    /// Adds to the error of a failed run that events had no handler, if any had none. That is no
+    /// error by itself, because a service may ignore a type of event.
+    pub(super) async fn mention_skipped_events(&self, error: anyhow::Error) -> anyhow::Error {
+        let sql = "SELECT format('%s has skipped event %s of %s %s', consumer, aggregate_sequence, aggregate_type, aggregate_id)
+                   FROM processed_events WHERE is_skipped LIMIT 1";
+        match sqlx::query_scalar::<_, String>(sql)
+            .fetch_one(&self.db)
+            .await
+        {
+            Ok(skipped) => error.context(format!("{skipped}, because its type has no handler")),
+            Err(_) => error,
+        }
+    }
+
     async fn find_dead_letter(&self) -> sqlx::Result<Option<(String, String)>> {
         sqlx::query_as("SELECT coalesce(event_type, 'a message'), reason FROM dead_letters LIMIT 1")
             .fetch_optional(&self.db)
