@@ -50,6 +50,8 @@ pub struct Effect {
     pub path: String,
     /// The JSON of the body. Any other body, such as a form, is a JSON string.
     pub body: Value,
+    /// The value of the header `Idempotency-Key`, or `None` if the request had no such header.
+    pub idempotency_key: Option<String>,
 }
 
 impl Effect {
@@ -66,13 +68,15 @@ impl ThirdParty {
         let shared = Arc::clone(&state);
         let requests = Arc::new(AtomicUsize::new(0));
         let act = async move |uri: Uri, headers: HeaderMap, body: String| {
-            let key = match headers.get("idempotency-key") {
+            let header = headers.get("idempotency-key");
+            let key = match header {
                 Some(key) => key.as_bytes().to_vec(),
                 None => Uuid::new_v4().into(),
             };
             let request = Effect {
                 path: uri.to_string(),
                 body: serde_json::from_str(&body).unwrap_or(Value::String(body)),
+                idempotency_key: header.map(|key| String::from_utf8_lossy(key.as_bytes()).into()),
             };
             // A refusal comes before the failures, so that the last error of a handler that retries
             // for ever names the refusal.
