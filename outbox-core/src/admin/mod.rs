@@ -29,7 +29,9 @@ mod stream_status;
 mod timeouts;
 
 pub use action::{RecordedAction, actions};
-pub use audit::{Audit, Finding, FindingKind, audit};
+pub use audit::{
+    Audit, Finding, FindingKind, Loss, LossAudit, SubscriptionAudit, audit, audit_losses,
+};
 pub use erase::{Erased, erase};
 pub use error::OperatorError;
 pub use history::{InboxState, SequenceRow, ServiceHistory, find, history, with_correlated};

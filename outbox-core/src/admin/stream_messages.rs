@@ -57,23 +57,37 @@ pub(crate) async fn event_ids(broker: &Broker, name: &str) -> Result<Vec<Uuid>, 
     Ok(ids)
 }
 
-/// Calls `select` with each stream sequence and its message, and collects the results. Use only the
-/// headers, because most messages come without their payload. A missing stream counts as empty.
-///
-/// The scan stops where the stream ended when it began, so that a busy producer cannot keep it
-/// running for ever.
+/// Calls `select` for the whole stream, as [`visit_headers`] does, and collects the results.
 pub(crate) async fn scan_headers<T>(
     broker: &Broker,
     name: &str,
     select: impl Fn(u64, &WireMessage) -> Option<T>,
 ) -> Result<Vec<T>, BrokerError> {
+    let mut selected = Vec::new();
+    visit_headers(broker, name, 1, |at, message| {
+        selected.extend(select(at, message))
+    })
+    .await?;
+    Ok(selected)
+}
+
+/// Calls `visit` with each stream sequence from `first` on, and with its message. Use only the
+/// headers, because most messages come without their payload. A missing stream counts as empty.
+///
+/// The scan stops where the stream ended when it began, so that a busy producer cannot keep it
+/// running for ever.
+pub(crate) async fn visit_headers(
+    broker: &Broker,
+    name: &str,
+    first: u64,
+    mut visit: impl FnMut(u64, &WireMessage),
+) -> Result<(), BrokerError> {
     let stream = match broker.stream(name).await {
-        Err(BrokerError::NoStream(_)) => return Ok(Vec::new()),
+        Err(BrokerError::NoStream(_)) => return Ok(()),
         stream => stream?,
     };
     let end = stream.cached_info().state.last_sequence;
-    let mut selected = Vec::new();
-    let mut reader = Reader::create(broker, &stream, DeliverPolicy::All).await?;
+    let mut reader = Reader::create(broker, &stream, first).await?;
     let mut next = reader.consumer.cached_info().delivered.stream_sequence + 1;
     while next <= end {
         let mut page = reader.read_page(broker).await;
@@ -81,22 +95,14 @@ pub(crate) async fn scan_headers<T>(
             // Either there is no further message, or the client cannot read the next one.
             page = read_stored(broker, name, next).await?;
             let Some((last, _)) = page.last() else { break };
-            let start_sequence = last + 1;
-            reader = Reader::create(
-                broker,
-                &stream,
-                DeliverPolicy::ByStartSequence { start_sequence },
-            )
-            .await?;
+            reader = Reader::create(broker, &stream, last + 1).await?;
         }
-        selected.extend(
-            page.iter()
-                .take_while(|(at, _)| *at <= end)
-                .filter_map(|(at, message)| select(*at, message)),
-        );
+        for (at, message) in page.iter().take_while(|(at, _)| *at <= end) {
+            visit(*at, message);
+        }
         next = page.last().map_or(next, |(at, _)| at + 1);
     }
-    Ok(selected)
+    Ok(())
 }
 
 /// A consumer without a durable name, so that the broker deletes it afterwards.
@@ -111,10 +117,10 @@ impl Reader {
     async fn create(
         broker: &Broker,
         stream: &Stream,
-        start: DeliverPolicy,
+        start_sequence: u64,
     ) -> Result<Self, BrokerError> {
         let config = pull::Config {
-            deliver_policy: start,
+            deliver_policy: DeliverPolicy::ByStartSequence { start_sequence },
             headers_only: true,
             ack_policy: AckPolicy::None,
             inactive_threshold: READER_IDLE_TIMEOUT,

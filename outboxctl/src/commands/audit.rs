@@ -16,6 +16,14 @@ use crate::output::{Output, Row};
 /// missing.
 #[derive(clap::Args)]
 pub struct AuditArgs {
+    /// Report only published events that an inbox lacks and that nothing will deliver, and count
+    /// the events that wait. Use this for an audit that runs on a schedule.
+    #[arg(long)]
+    losses: bool,
+    /// Streams that the scheduled audit leaves out, separated by commas. Name a stream here if you
+    /// cannot read the database at its other end, for example because another team owns it.
+    #[arg(long, env, value_name = "STREAMS", value_delimiter = ',')]
+    audit_skip_streams: Vec<String>,
     /// How long the audit waits before checking its findings again, so that events in flight are
     /// not reported. The second recheck waits twice as long, and the third three times as long.
     #[arg(long, env, default_value = "1s", value_parser = duration)]
@@ -30,6 +38,16 @@ impl AuditArgs {
         services: Vec<Operator>,
         broker: &Broker,
     ) -> Result<Output, OperatorError> {
+        if self.losses {
+            let audit = admin::audit_losses(
+                &services,
+                &self.audit_skip_streams,
+                self.audit_recheck_delay,
+                broker,
+            )
+            .await?;
+            return Ok(super::losses::output(&audit));
+        }
         const MAX_ROWS: usize = 50;
         let audit = admin::audit(
             &services,

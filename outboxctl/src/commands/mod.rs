@@ -6,6 +6,7 @@ pub mod erase;
 pub mod inbox;
 pub mod incidents;
 pub mod list;
+mod losses;
 mod progress;
 pub mod purge;
 pub mod rebuild;

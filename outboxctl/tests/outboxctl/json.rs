@@ -21,7 +21,7 @@ const PUBLISHED: Uuid = Uuid::from_u128(1);
 const DEAD_LETTER: Uuid = Uuid::from_u128(2);
 const PARKED: Uuid = Uuid::from_u128(3);
 
-const MAPS: [&str; 3] = [".checked", ".headers", ".payload"];
+const MAPS: [&str; 4] = [".checked", ".counts", ".headers", ".payload"];
 
 const INTRODUCTION: &str = "\
 What each command of outboxctl prints with --json, in the situations that json.rs sets up.
@@ -149,7 +149,7 @@ async fn describe(ctl: &Ctl, command: &str) -> String {
 #[tokio::test]
 async fn every_command_keeps_its_fields_and_its_exit_code() {
     let mut text = INTRODUCTION.to_owned();
-    let (_outbox, ctl) = service_in_trouble().await;
+    let (outbox, ctl) = service_in_trouble().await;
     for command in [
         "status",
         "list",
@@ -170,6 +170,10 @@ async fn every_command_keeps_its_fields_and_its_exit_code() {
     ] {
         text += &describe(&ctl, command).await;
     }
+    let stream = outbox.jetstream.get_stream(&outbox.name.name).await;
+    stream.unwrap().delete_message(3).await.unwrap();
+    text += &describe(&ctl, "audit --losses --audit-recheck-delay=1ms").await;
+
     let (_outbox, ctl) = healthy_service().await;
     for command in ["status", "audit"] {
         ctl.json(&[command]).await;

@@ -7,6 +7,7 @@ mod commands;
 mod erase;
 mod errors;
 mod json;
+mod losses;
 mod repair;
 mod replay;
 mod status;

@@ -7,7 +7,9 @@ use std::ops::RangeInclusive;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use async_nats::jetstream::consumer::PullConsumer;
 use async_nats::jetstream::{self, stream};
+use futures::TryStreamExt;
 use outbox_core::cdc::WalConfig;
 use outbox_core::config::{RelayConfig, RelayMode, StreamConfig};
 use outbox_core::internal::StreamCheck;
@@ -421,6 +423,37 @@ pub async fn messages(jetstream: &jetstream::Context, name: &str) -> Vec<WireMes
         });
     }
     messages
+}
+
+/// Pulls and acknowledges the next messages of a durable consumer, as `nats consumer next` does.
+/// Returns the ids of their events.
+pub async fn take_messages(
+    jetstream: &jetstream::Context,
+    stream: &str,
+    durable: &str,
+    count: usize,
+) -> Vec<String> {
+    let durable: PullConsumer = jetstream
+        .get_consumer_from_stream(durable, stream)
+        .await
+        .unwrap();
+    let pull = durable.batch().max_messages(count).expires(WAIT_TIMEOUT);
+    let mut messages = pull.messages().await.unwrap();
+    let mut ids = Vec::new();
+    while let Some(message) = messages.try_next().await.unwrap() {
+        message.double_ack().await.unwrap();
+        ids.push(
+            message
+                .headers
+                .as_ref()
+                .unwrap()
+                .get("ce-id")
+                .unwrap()
+                .to_string(),
+        );
+    }
+    assert_eq!(ids.len(), count);
+    ids
 }
 
 /// Republishes the message at `sequence` with new message ids.

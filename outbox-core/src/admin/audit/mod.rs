@@ -4,9 +4,12 @@
 //! The audit only reads, and the services keep running meanwhile. So an event that was published a
 //! moment ago, and is not applied yet, looks just like a lost one. To tell them apart, the audit
 //! repeats its check up to three times, and reports only what it has found every time.
+//!
+//! This *full audit* is for an operator who reads its output. `losses` has the one for a schedule.
 
 mod finding;
 mod flow;
+mod losses;
 mod rows;
 mod service;
 
@@ -15,6 +18,7 @@ use std::time::Duration;
 
 pub use self::finding::{Audit, Finding, FindingKind};
 use self::flow::compare_flow;
+pub use self::losses::{Loss, LossAudit, SubscriptionAudit, audit_losses};
 use self::rows::compare_rows;
 use self::service::AuditedService;
 use crate::admin::error::OperatorError;

@@ -1,0 +1,144 @@
+//! The audit that runs on a schedule: has each published event reached each inbox?
+//!
+//! The reconciler knows the common ways in which a stream loses data, and looks for their traces.
+//! But a message can also vanish without a trace, for example if somebody pulls it from a durable
+//! consumer by hand. So this audit ignores the causes and checks the outcome, as Uber's Chaperone
+//! does for Kafka. It stores nothing, so it reports a loss in every run until that loss is repaired.
+//!
+//! Its result pages somebody. So unlike the full audit, it reports an event only if nothing will
+//! deliver that event any more. Begin with `comparison`, which has the steps for one subscription.
+//! This file only decides which outboxes and inboxes belong together.
+
+mod backlog;
+mod comparison;
+mod report;
+mod scope;
+mod store;
+
+use std::time::Duration;
+
+use self::comparison::Comparison;
+pub use self::report::{Loss, LossAudit, SubscriptionAudit};
+use self::scope::Scope;
+use self::store::Service;
+use super::distinct;
+use crate::admin::error::OperatorError;
+use crate::admin::operator::Operator;
+use crate::admin::stream_status::stream_status;
+use crate::db::with_db_timeout;
+use crate::event::Envelope;
+use crate::nats::broker::{Broker, BrokerError};
+
+/// Compares each subscription of `operators` with the outboxes of its stream, unless that stream is
+/// among `skipped_streams`. With a `recheck_delay` of 2 s, an event that looks lost is checked again
+/// after waits of 2, 4 and 6 s.
+///
+/// The audit answers for the first of `operators`, so a database that this service needs and that
+/// is not given goes into [`LossAudit::missing_databases`]. A missing producer of another service is
+/// only a note, because that service has an audit of its own.
+///
+/// # Errors
+/// Fails if a database or the broker does not respond.
+pub async fn audit_losses(
+    operators: &[Operator],
+    skipped_streams: &[String],
+    recheck_delay: Duration,
+    broker: &Broker,
+) -> Result<LossAudit, OperatorError> {
+    let mut services = Vec::new();
+    for operator in with_db_timeout(distinct(operators)).await? {
+        services.push(Service::read(operator).await?);
+    }
+    broker.connected().await?;
+
+    let mut audit = LossAudit::default();
+    for (index, consumer) in services.iter().enumerate() {
+        for scope in &consumer.subscriptions {
+            let Scope {
+                durable, stream, ..
+            } = scope;
+            let uncompared =
+                |reason| format!("{durable} consumes {stream} and is not compared: {reason}");
+            if skipped_streams.contains(stream) {
+                audit.notes.push(uncompared("you have skipped that stream"));
+                continue;
+            }
+            let mut has_producer = false;
+            for producer in &services {
+                if let Some(spec) = producer.stream.as_ref().filter(|spec| scope.reads(spec)) {
+                    let comparison =
+                        Comparison::begin(producer, spec, consumer, scope, broker).await?;
+                    audit
+                        .subscriptions
+                        .push(comparison.run(recheck_delay).await?);
+                    has_producer = true;
+                }
+            }
+            if has_producer {
+                continue;
+            }
+            let lacks_producer = uncompared("the database of its producer is not given");
+            if !comes_from_an_outbox(scope, broker).await? {
+                audit
+                    .notes
+                    .push(uncompared("that stream shows no event from an outbox"));
+            } else if index == 0 {
+                audit.missing_databases.push(lacks_producer);
+            } else {
+                audit.notes.push(lacks_producer);
+            }
+        }
+    }
+    if let Some(spec) = services.first().and_then(|own| own.stream.as_ref())
+        && !skipped_streams.contains(&spec.name)
+    {
+        name_other_consumers(&mut audit, &spec.name, broker).await?;
+    }
+    Ok(audit)
+}
+
+/// An unordered subscription may read a system that has no outbox, so that there is no database to
+/// ask for. Only the events of an outbox have an aggregate and a sequence.
+async fn comes_from_an_outbox(scope: &Scope, broker: &Broker) -> Result<bool, BrokerError> {
+    if scope.is_ordered {
+        return Ok(true);
+    }
+    if let Err(BrokerError::NoStream(_)) = broker.stream(&scope.stream).await {
+        return Ok(false);
+    }
+    for filter in &scope.filters {
+        let first = broker.next_message(&scope.stream, filter, 1).await?;
+        if first.is_some_and(|first| Envelope::read(&first.message).is_ok()) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Names the consumers of the service's own stream that were not compared. Their own audits answer
+/// for them. But an audit that has compared nothing, although there are consumers, must not pass.
+async fn name_other_consumers(
+    audit: &mut LossAudit,
+    stream: &str,
+    broker: &Broker,
+) -> Result<(), BrokerError> {
+    let status = match stream_status(broker, stream).await {
+        Err(BrokerError::NoStream(_)) => return Ok(()),
+        status => status?,
+    };
+    let durables = status.consumers.into_iter().map(|consumer| consumer.name);
+    for durable in durables.chain(status.silent_consumers) {
+        let mut compared = audit.subscriptions.iter();
+        if compared.any(|it| it.stream == stream && it.subscription == durable) {
+            continue;
+        }
+        let line =
+            format!("{durable} consumes {stream} and is not compared: its database is not given");
+        if audit.subscriptions.is_empty() {
+            audit.missing_databases.push(line);
+        } else {
+            audit.notes.push(line);
+        }
+    }
+    Ok(())
+}
