@@ -15,3 +15,12 @@ stringData:
   operate: postgres://example_operate:secret@postgres/example
   operator-nats: nats://operator:secret@nats # deploy/nats/operator.conf has the permissions
   peer: "" # the `operate` URL of the service with which this one exchanges events, if there is one
+---
+# You need this second secret only if one `peer` is not enough, because the hourly audit fails without the database of
+# each service whose events this one consumes. Each key becomes a variable of outboxctl.
+apiVersion: v1
+kind: Secret
+metadata: { name: peers, annotations: { config.kubernetes.io/local-config: "true" } }
+stringData:
+  DATABASE_URL_STOCK: postgres://stock_operate:secret@postgres/stock
+  DATABASE_URL_BILLING: postgres://billing_operate:secret@postgres/billing

@@ -27,6 +27,7 @@ spec:
             - { name: DATABASE_URL, value: "file:/secrets/operate" }
             - { name: NATS_URL, value: "file:/secrets/nats" }
             - { name: PEER_DATABASE_URL, valueFrom: { secretKeyRef: { name: urls, key: peer, optional: true } } }
+          envFrom: [{ secretRef: { name: peers, optional: true } }]
           volumeMounts: [{ name: urls, mountPath: /secrets, readOnly: true }]
           resources: { requests: { cpu: 10m, memory: 32Mi }, limits: { cpu: 500m, memory: 512Mi } }
           securityContext: { allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: { drop: [ALL] } }

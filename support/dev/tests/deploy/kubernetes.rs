@@ -161,6 +161,15 @@ impl Cluster {
         };
         process.args(command[1..].iter().map(|word| localise(word)));
         process.env_clear().env("PATH", std::env::var("PATH")?);
+        for source in items(&container["envFrom"]) {
+            let name = &source["secretRef"]["name"];
+            let if_it_exists = format!("secrets --field-selector=metadata.name={}", text(name));
+            for secret in self.list(&if_it_exists).await? {
+                for (key, _) in secret["data"].as_object().into_iter().flatten() {
+                    process.env(key, self.secret(name, &json!(key)).await?);
+                }
+            }
+        }
         for variable in items(&container["env"]) {
             let source = &variable["valueFrom"]["secretKeyRef"];
             let value = match variable["value"].as_str() {
@@ -197,7 +206,7 @@ impl Cluster {
     /// The images of the service's pods and of its relays.
     async fn running_images(&self) -> anyhow::Result<Vec<String>> {
         let pods = self
-            .list("pods --selector=part!=migration,part!=tools")
+            .list("pods --selector=part!=migration,part!=tools,part!=outbox-audit")
             .await?;
         let image = |pod: &Value| text(&pod["spec"]["containers"][0]["image"]).to_owned();
         Ok(pods.iter().map(image).collect())
@@ -266,9 +275,16 @@ async fn a_second_release_rolls_out_only_after_its_own_migration() -> anyhow::Re
     let second = cluster.release(folder, "shop:1.1.0").await?;
     ensure!(second.status.success(), describe(&second));
     assert_eq!(cluster.running_images().await?, ["shop:1.1.0"; 5]);
-    assert_eq!(cluster.list("jobs").await?.len(), 3);
+    // The hourly audit may have run meanwhile.
+    assert_eq!(
+        cluster
+            .list("jobs --selector=release-step=migrate")
+            .await?
+            .len(),
+        3
+    );
     let kept = cluster
-        .list("pods --field-selector=status.phase=Failed")
+        .list("pods --selector=part=migration --field-selector=status.phase=Failed")
         .await?;
     assert!(
         text(&kept[0]["status"]["message"]).contains("password"),
@@ -285,7 +301,46 @@ async fn a_second_release_rolls_out_only_after_its_own_migration() -> anyhow::Re
         ensure!(output.status.success(), describe(&output));
     }
 
+    assert_audit_runs(&cluster, &admin).await?;
     assert_production_overlay_is_accepted(&cluster).await
+}
+
+/// Starts the hourly audit by hand, as the runbook does.
+async fn assert_audit_runs(cluster: &Cluster, admin: &sqlx::PgPool) -> anyhow::Result<()> {
+    let subscribe =
+        "INSERT INTO shop.inbox_subscriptions (consumer, stream) VALUES ('shop', 'SAMPLES')";
+    test_support::rows::run(admin, subscribe).await;
+    let cron_job = "cronjob/template-outbox-audit";
+    let pod = &cluster.get(cron_job).await?["spec"]["jobTemplate"]["spec"]["template"];
+    let policy = cluster.get("networkpolicy/template-service").await?;
+    let selector = policy["spec"]["podSelector"]["matchLabels"].as_object();
+    for (label, value) in selector.context("the policy selects by labels")? {
+        assert_eq!(&pod["metadata"]["labels"][label], value);
+    }
+    assert_eq!(
+        cluster.run_to_completion(pod).await?["phase"],
+        "Failed",
+        "`peer` is empty"
+    );
+
+    let skip = "--from-literal=AUDIT_SKIP_STREAMS=SAMPLES";
+    cluster
+        .0
+        .kubectl(&["create", "secret", "generic", "template-peers", skip])
+        .await?;
+    cluster
+        .0
+        .kubectl(&["create", "job", "by-hand", "--from", cron_job])
+        .await?;
+
+    // The alert goes by this time, so a run by hand ends it too.
+    wait_until(WAIT_TIMEOUT, "the CronJob has succeeded", async || {
+        cluster.start_pods().await?;
+        let status = &cluster.get(cron_job).await?["status"];
+        ensure!(status["lastSuccessfulTime"].is_string(), "{status}");
+        Ok(())
+    })
+    .await
 }
 
 async fn assert_production_overlay_is_accepted(cluster: &Cluster) -> anyhow::Result<()> {
