@@ -166,6 +166,34 @@ groups:
           summary: "{{ $labels.service }}: acknowledged data was lost ({{ $labels.kind }})"
           runbook_url: docs/runbook.md#datalossdetected
 
+      # The audits are CronJobs, so these rules need kube-state-metrics. Without it, they have no series and stay silent.
+      # A CronJob that has never succeeded counts from its creation, so that a fresh install has time for its first run.
+      - record: cronjob:last_success_timestamp_seconds:max
+        expr: |
+          max by (namespace, cronjob) (kube_cronjob_status_last_successful_time{cronjob=~".+-audit"})
+          or max by (namespace, cronjob) (kube_cronjob_created{cronjob=~".+-audit"})
+
+      # A run has failed if it was due after the last success, and is no longer active.
+      - record: cronjob:failed_run_timestamp_seconds:max
+        expr: |
+          max by (namespace, cronjob) (kube_cronjob_status_last_schedule_time) > cronjob:last_success_timestamp_seconds:max
+          unless max by (namespace, cronjob) (kube_cronjob_status_active) > 0
+
+      # The second condition finds an audit that does not run at all, and keeps the alert on while the next run is
+      # active. Its 90 minutes are the hour between two runs, and the 30 minutes that a run may take.
+      - alert: OutboxAuditFailing
+        expr: |
+          label_replace(
+            cronjob:failed_run_timestamp_seconds:max{cronjob=~".+-outbox-audit"}
+            or time() - cronjob:last_success_timestamp_seconds:max{cronjob=~".+-outbox-audit"} > 90 * 60,
+            "service", "$1-service", "cronjob", "(.+)-outbox-audit"
+          )
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.service }}: the scheduled audit has found lost events, has failed, or does not run"
+          runbook_url: docs/runbook.md#outboxauditfailing
+
   - name: process
     rules:
       # A process exits when one of its tasks ends, which the first two conditions detect. The third condition finds a
@@ -262,3 +290,14 @@ groups:
         annotations:
           summary: "{{ $labels.service }}: {{ $value | humanizePercentage }} of the payments are declined"
           runbook_url: docs/runbook.md#paymentsdeclined
+
+      # Like OutboxAuditFailing. The 26 hours are the day between two runs, and the two hours that a run may take.
+      - alert: PaymentAuditFailing
+        expr: |
+          cronjob:failed_run_timestamp_seconds:max{cronjob="payment-audit"}
+          or time() - cronjob:last_success_timestamp_seconds:max{cronjob="payment-audit"} > 26 * 3600
+        for: 2m
+        labels: { severity: critical, service: payment-service }
+        annotations:
+          summary: "payment-service: the nightly audit has found charges that differ from their payments, has failed, or does not run"
+          runbook_url: docs/runbook.md#paymentauditfailing

@@ -626,3 +626,104 @@ tests:
             exp_annotations:
               summary: "payment-service: 100% of the payments are declined"
               runbook_url: docs/runbook.md#paymentsdeclined
+
+  # The runs begin after 0, 60 and 120 minutes, and take five minutes each. In `shop`, the second run fails.
+  - name: an audit that has failed fires until a run succeeds, also beside a healthy installation
+    interval: 1m
+    input_series:
+      - { series: 'kube_cronjob_created{namespace="shop", cronjob="a-outbox-audit"}', values: 0x140 }
+      - { series: 'kube_cronjob_status_last_schedule_time{namespace="shop", cronjob="a-outbox-audit"}', values: 0x59 3600x59 7200x20 }
+      - { series: 'kube_cronjob_status_active{namespace="shop", cronjob="a-outbox-audit"}', values: 1x4 0x54 1x4 0x54 1x4 0x15 }
+      - { series: 'kube_cronjob_status_last_successful_time{namespace="shop", cronjob="a-outbox-audit"}', values: _x5 300x119 7500x15 }
+      - { series: 'kube_cronjob_created{namespace="staging", cronjob="a-outbox-audit"}', values: 0x140 }
+      - { series: 'kube_cronjob_status_last_schedule_time{namespace="staging", cronjob="a-outbox-audit"}', values: 0x59 3600x59 7200x20 }
+      - { series: 'kube_cronjob_status_active{namespace="staging", cronjob="a-outbox-audit"}', values: 1x4 0x54 1x4 0x54 1x4 0x15 }
+      - { series: 'kube_cronjob_status_last_successful_time{namespace="staging", cronjob="a-outbox-audit"}', values: _x5 300x59 3900x59 7500x15 }
+    alert_rule_test:
+      - { alertname: OutboxAuditFailing, eval_time: 4m, exp_alerts: [] }
+      - { alertname: OutboxAuditFailing, eval_time: 64m, exp_alerts: [] }
+      - alertname: OutboxAuditFailing
+        eval_time: 68m
+        exp_alerts:
+          - exp_labels: { namespace: shop, cronjob: a-outbox-audit, service: a-service, severity: critical }
+            exp_annotations:
+              summary: "a-service: the scheduled audit has found lost events, has failed, or does not run"
+              runbook_url: docs/runbook.md#outboxauditfailing
+      - alertname: OutboxAuditFailing
+        eval_time: 123m
+        exp_alerts:
+          - exp_labels: { namespace: shop, cronjob: a-outbox-audit, service: a-service, severity: critical }
+            exp_annotations:
+              summary: "a-service: the scheduled audit has found lost events, has failed, or does not run"
+              runbook_url: docs/runbook.md#outboxauditfailing
+      - { alertname: OutboxAuditFailing, eval_time: 126m, exp_alerts: [] }
+
+  - name: an audit that never runs or no longer runs fires, but not after a fresh install
+    interval: 1m
+    input_series:
+      - { series: 'kube_cronjob_created{namespace="shop", cronjob="never-outbox-audit"}', values: 0x100 }
+      - { series: 'kube_cronjob_created{namespace="shop", cronjob="suspended-outbox-audit"}', values: 0x100 }
+      - { series: 'kube_cronjob_status_last_schedule_time{namespace="shop", cronjob="suspended-outbox-audit"}', values: 0x100 }
+      - { series: 'kube_cronjob_status_last_successful_time{namespace="shop", cronjob="suspended-outbox-audit"}', values: 10x100 }
+      - { series: 'kube_cronjob_created{namespace="shop", cronjob="security-audit"}', values: 0x100 }
+    alert_rule_test:
+      - { alertname: OutboxAuditFailing, eval_time: 89m, exp_alerts: [] }
+      - alertname: OutboxAuditFailing
+        eval_time: 95m
+        exp_alerts:
+          - exp_labels: { namespace: shop, cronjob: never-outbox-audit, service: never-service, severity: critical }
+            exp_annotations:
+              summary: "never-service: the scheduled audit has found lost events, has failed, or does not run"
+              runbook_url: docs/runbook.md#outboxauditfailing
+          - exp_labels: { namespace: shop, cronjob: suspended-outbox-audit, service: suspended-service, severity: critical }
+            exp_annotations:
+              summary: "suspended-service: the scheduled audit has found lost events, has failed, or does not run"
+              runbook_url: docs/runbook.md#outboxauditfailing
+
+  # The test begins at the time 0, so -90000 is 25 hours earlier.
+  - name: the payment audit fires if its first run fails, or if none succeeds for 26 hours
+    interval: 1m
+    input_series:
+      - { series: 'kube_cronjob_created{namespace="failed", cronjob="payment-audit"}', values: 0x70 }
+      - { series: 'kube_cronjob_status_last_schedule_time{namespace="failed", cronjob="payment-audit"}', values: _x10 600x60 }
+      - { series: 'kube_cronjob_status_active{namespace="failed", cronjob="payment-audit"}', values: 0x9 1x9 0x50 }
+      - { series: 'kube_cronjob_created{namespace="never", cronjob="payment-audit"}', values: -90000x70 }
+      - { series: 'kube_cronjob_created{namespace="healthy", cronjob="payment-audit"}', values: -900000x70 }
+      - { series: 'kube_cronjob_status_last_schedule_time{namespace="healthy", cronjob="payment-audit"}', values: -3600x70 }
+      - { series: 'kube_cronjob_status_last_successful_time{namespace="healthy", cronjob="payment-audit"}', values: -3000x70 }
+    alert_rule_test:
+      - { alertname: PaymentAuditFailing, eval_time: 19m, exp_alerts: [] }
+      - alertname: PaymentAuditFailing
+        eval_time: 23m
+        exp_alerts:
+          - exp_labels: { namespace: failed, cronjob: payment-audit, service: payment-service, severity: critical }
+            exp_annotations:
+              summary: "payment-service: the nightly audit has found charges that differ from their payments, has failed, or does not run"
+              runbook_url: docs/runbook.md#paymentauditfailing
+      - alertname: PaymentAuditFailing
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: { namespace: failed, cronjob: payment-audit, service: payment-service, severity: critical }
+            exp_annotations:
+              summary: "payment-service: the nightly audit has found charges that differ from their payments, has failed, or does not run"
+              runbook_url: docs/runbook.md#paymentauditfailing
+      - alertname: PaymentAuditFailing
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: { namespace: failed, cronjob: payment-audit, service: payment-service, severity: critical }
+            exp_annotations:
+              summary: "payment-service: the nightly audit has found charges that differ from their payments, has failed, or does not run"
+              runbook_url: docs/runbook.md#paymentauditfailing
+          - exp_labels: { namespace: never, cronjob: payment-audit, service: payment-service, severity: critical }
+            exp_annotations:
+              summary: "payment-service: the nightly audit has found charges that differ from their payments, has failed, or does not run"
+              runbook_url: docs/runbook.md#paymentauditfailing
+      - { alertname: OutboxAuditFailing, eval_time: 65m, exp_alerts: [] }
+
+  - name: no audit fires where there is no Kubernetes
+    interval: 1m
+    input_series:
+      - { series: 'up{job="payment-service"}', values: 1x100 }
+    alert_rule_test:
+      - { alertname: OutboxAuditFailing, eval_time: 100m, exp_alerts: [] }
+      - { alertname: PaymentAuditFailing, eval_time: 100m, exp_alerts: [] }

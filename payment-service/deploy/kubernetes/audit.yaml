@@ -1,4 +1,4 @@
-# Compares the gateway's charges with the payments each night. Alert on a job that fails, and read its log.
+# Compares the gateway's charges with the payments each night. The alert PaymentAuditFailing reports a job that fails.
 # Exit code 1 means that the audit has found a difference, and 3 that it could not compare.
 apiVersion: batch/v1
 kind: CronJob

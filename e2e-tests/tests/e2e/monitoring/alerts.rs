@@ -385,19 +385,32 @@ impl Fixture {
             .await;
     }
 
-    /// In Kubernetes, a service without pods has no scrape target.
-    async fn lose_all_targets(&self) {
+    /// In Kubernetes, a service without pods has no scrape target. The only target here stands in
+    /// for kube-state-metrics, and reports two old CronJobs that have never run.
+    async fn lose_all_pods(&self) {
+        const CRON_JOBS: &str = "\
+            kube_cronjob_created{cronjob=\"order-outbox-audit\"} 1.7e+09\n\
+            kube_cronjob_created{cronjob=\"payment-audit\"} 1.7e+09\n";
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let target = Target {
+            job: "kube-state-metrics".to_owned(),
+            service: "kube-state-metrics".to_owned(),
+            address: listener.local_addr().unwrap().to_string(),
+        };
+        let metrics = axum::Router::new().fallback(async || CRON_JOBS);
+        tokio::spawn(axum::serve(listener, metrics).into_future());
         let rules = accelerate(&read("deploy/prometheus/rules.yml"));
-        let prometheus = Prometheus::start(&[], &rules).await.unwrap();
-        let alert = "ServiceAbsent".to_owned();
-        eventually(ALERT_TIMEOUT, &alert, async || {
-            match prometheus.firing().await {
-                Ok(firing) if firing.iter().any(|(name, _)| *name == alert) => Ok(()),
-                other => Err(other),
-            }
-        })
-        .await;
-        self.fired.lock().unwrap().insert(alert);
+        let prometheus = Prometheus::start(&[target], &rules).await.unwrap();
+        for alert in ["ServiceAbsent", "OutboxAuditFailing", "PaymentAuditFailing"] {
+            eventually(ALERT_TIMEOUT, alert, async || {
+                match prometheus.firing().await {
+                    Ok(firing) if firing.iter().any(|(name, _)| name == alert) => Ok(()),
+                    other => Err(other),
+                }
+            })
+            .await;
+            self.fired.lock().unwrap().insert(alert.to_owned());
+        }
     }
 
     async fn assert_all_panels_have_data(&self) {
@@ -454,7 +467,7 @@ async fn every_alert_fires_on_its_fault_and_none_fires_without_one() {
     let _relay = fixture.break_cdc().await;
     fixture.assert_all_panels_have_data().await;
     fixture.cut_database().await;
-    fixture.lose_all_targets().await;
+    fixture.lose_all_pods().await;
 
     assert_eq!(
         *fixture.fired.lock().unwrap(),

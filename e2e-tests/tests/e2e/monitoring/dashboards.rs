@@ -66,6 +66,10 @@ fn check(expression: &str) -> BTreeSet<&'static str> {
     let words = words(expression);
     let mut metrics = BTreeSet::new();
     let mut labels: BTreeSet<&str> = ADDED_LABELS.into();
+    // The rules about the audits read kube-state-metrics.
+    if expression.contains("kube_cronjob_") || expression.contains("cronjob:") {
+        labels.insert("cronjob");
+    }
     let series = words.iter().filter(|(word, is_label)| {
         !is_label && word.contains('_') && ours.contains(&first_word(word))
     });
