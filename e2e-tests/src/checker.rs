@@ -1,24 +1,17 @@
 //! Checks the guarantees by comparing accepted orders with tables and streams.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::time::Duration;
 
-use anyhow::{Context, ensure};
 use async_nats::jetstream::consumer::pull;
 use async_nats::jetstream::{self};
 use futures::StreamExt;
 use sqlx::PgPool;
-use test_support::{isolated_command, program};
 use time::OffsetDateTime;
-use tokio::process::Command;
-use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::gateway::MockGateway;
 use crate::ledger::LedgerCharge;
 use crate::stripe::FakeStripe;
-
-const AUDIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Totals of a successful check.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -366,27 +359,6 @@ pub(crate) fn is_final_state(order: &str, payment: Option<&str>) -> bool {
             | ("declined" | "cancelled", Some("declined"))
             | ("refunded", Some("refunded"))
     )
-}
-
-/// Runs `outboxctl audit` on both services, and fails on any finding.
-pub async fn audit(orders_url: &str, payments_url: &str, nats_url: &str) -> anyhow::Result<()> {
-    let mut command = Command::from(isolated_command(program("outboxctl").await?));
-    let settings = [
-        ("DATABASE_URL", orders_url),
-        ("PEER_DATABASE_URL", payments_url),
-        ("NATS_URL", nats_url),
-    ];
-    command.arg("audit").envs(settings).kill_on_drop(true);
-    let output = timeout(AUDIT_TIMEOUT, command.output())
-        .await
-        .context("outboxctl audit does not end")??;
-    let report = [output.stdout, output.stderr].concat();
-    ensure!(
-        output.status.success(),
-        "outboxctl audit: {}",
-        String::from_utf8_lossy(&report)
-    );
-    Ok(())
 }
 
 /// Every event of the producer took effect, once, and nothing is left over.

@@ -1,6 +1,7 @@
 //! The services under test, and what tests and `cargo dev` use to drive and check them.
 
 mod api;
+mod auditor;
 mod checker;
 mod clients;
 mod gateway;
@@ -16,7 +17,8 @@ mod stripe_account;
 mod tally;
 
 pub use api::{Api, Money, Order, Payment};
-pub use checker::{Checker, Counts, audit};
+pub use auditor::{Auditor, Verdict};
+pub use checker::{Checker, Counts};
 pub use clients::Clients;
 pub use gateway::{Call, MockGateway, Reply};
 pub use ledger::LedgerCharge;

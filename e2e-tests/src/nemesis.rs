@@ -21,7 +21,8 @@ use tokio::sync::RwLock;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use uuid::Uuid;
 
-use crate::checker::{Checker, Counts, audit};
+use crate::auditor::{Auditor, Verdict};
+use crate::checker::{Checker, Counts};
 use crate::clients::{Clients, Placed};
 use crate::provider::{Provider, pass_the_deadline};
 use crate::report::{Report, format_counts};
@@ -34,6 +35,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Each audit is a new process with new connections, which takes CPU from the services.
+const AUDIT_INTERVAL: Duration = Duration::from_secs(2);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Runs the nemesis on a dedicated stack. Violations are in the report; an error means that the
@@ -42,6 +45,7 @@ pub async fn run_nemesis(seed: u64, length: Duration) -> anyhow::Result<Report> 
     let schedule = Schedule::draw(seed, length);
     print_progress(&format!("nemesis: seed {seed}, {} s", length.as_secs()));
     let stack = Stack::start(&schedule).await?;
+    test_support::build(&["outboxctl"]).await?;
     let started_at = Instant::now();
     let clients = Clients::new(
         stack.processes[..2]
@@ -54,6 +58,7 @@ pub async fn run_nemesis(seed: u64, length: Duration) -> anyhow::Result<Report> 
     let (placed, ended) = tokio::select! {
         both = async { tokio::join!(stack.place(&clients, &schedule, started_at), stack.inject_faults(&clients, &schedule, started_at)) } => both,
         never = stack.report_progress(&clients, length, started_at) => match never {},
+        never = stack.audit_all_the_time() => match never {},
     };
     let ended = ended?;
     stack.log_event("all faults have ended");
@@ -94,6 +99,8 @@ struct Process {
 struct Progress {
     faults: BTreeMap<String, usize>,
     findings: Vec<String>,
+    /// True once a fault has taken data from a server.
+    has_lost_data: bool,
 }
 
 impl Stack {
@@ -168,6 +175,24 @@ impl Stack {
     fn add_finding(&self, finding: String) {
         self.log_event(&finding);
         self.progress().findings.push(finding);
+    }
+
+    fn auditor(&self) -> Auditor {
+        Auditor::new(&self.orders_url, &self.payments_url, self.nats.url())
+    }
+
+    /// The scheduled audit may fail while a server is down, but must take no delay for a loss.
+    async fn audit_all_the_time(&self) -> std::convert::Infallible {
+        loop {
+            sleep(AUDIT_INTERVAL).await;
+            let verdict = self.auditor().run_scheduled().await;
+            let has_lost_data = self.progress().has_lost_data;
+            match verdict {
+                Ok(Verdict::Loss(report)) if !has_lost_data => self.add_finding(report),
+                Ok(verdict) => self.log_event(&format!("the scheduled audit: {verdict:?}")),
+                Err(error) => self.log_event(&error.to_string()),
+            }
+        }
     }
 
     async fn report_progress(
@@ -246,6 +271,12 @@ impl Stack {
         let node = &nodes[plan.at.as_millis() as usize % nodes.len()];
         self.inject(&plan.fault, &postgres, node).await?;
         sleep(plan.lasts).await;
+        if matches!(
+            plan.fault,
+            Fault::DatabaseRestore | Fault::Server(_, Outage::Restore)
+        ) {
+            self.progress().has_lost_data = true;
+        }
         self.heal(&plan.fault, &postgres, node)
             .await
             .context("at its end")
@@ -271,6 +302,7 @@ impl Stack {
             WHERE published_at IS NULL AND event_type IN ('OrderCreated', 'OrderCancelled'))";
         await_row(&self.orders_db, is_published).await?;
 
+        self.progress().has_lost_data = true;
         primary.kill().await?;
         standby.promote().await?;
         let proxies = self.processes.iter().map(|process| &process.to_postgres);
@@ -447,7 +479,7 @@ impl Stack {
             }
         };
         let recovery_time = ended.elapsed();
-        if let Err(reason) = audit(&self.orders_url, &self.payments_url, self.nats.url()).await {
+        if let Err(reason) = self.auditor().ensure_no_finding().await {
             self.add_finding(format!("{reason:#}"));
         }
         for process in &self.processes {

@@ -13,7 +13,8 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::api::{Api, Order, Payment};
-use crate::checker::{Checker, Counts, audit, is_final_state};
+use crate::auditor::Auditor;
+use crate::checker::{Checker, Counts, is_final_state};
 use crate::clients::Clients;
 
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -157,6 +158,11 @@ impl Pair {
         }
     }
 
+    /// Returns an auditor for this pair.
+    pub fn auditor(&self) -> Auditor {
+        Auditor::new(&self.orders_url, &self.payments_url, self.nats.url())
+    }
+
     /// Waits until exactly these orders exist and are final, according to the checker, the audit
     /// and the HTTP APIs.
     pub async fn assert_guarantees(&self, orders: &BTreeSet<Uuid>) -> Counts {
@@ -168,7 +174,7 @@ impl Pair {
                 .map_err(|error| vec![format!("{error:#}")])?
         })
         .await;
-        let audited = audit(&self.orders_url, &self.payments_url, self.nats.url()).await;
+        let audited = self.auditor().ensure_no_finding().await;
         audited.unwrap_or_else(|reason| panic!("{reason:#}"));
         let checks = stream::iter(orders)
             .map(|id| self.check_over_http(*id))

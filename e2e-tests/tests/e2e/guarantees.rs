@@ -168,7 +168,7 @@ async fn the_checker_finds_every_kind_of_violation() {
             "{expected}: {findings:#?}"
         );
     }
-    let audited = e2e_tests::audit(&pair.orders_url, &pair.payments_url, pair.nats.url()).await;
+    let audited = pair.auditor().ensure_no_finding().await;
     assert!(audited.unwrap_err().to_string().contains("double effect"));
 
     // A second charge for an order, which payment-service does not know.

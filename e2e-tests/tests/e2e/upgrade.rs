@@ -59,6 +59,7 @@ async fn a_rolling_upgrade_under_load_charges_every_order_once() {
         // 5. The old instances start again on the migrated databases, as they do in a rollback.
         for old in [&pair.orders[0], &pair.payments[0]] {
             stop(old).await;
+            pair.auditor().ensure_no_loss().await.unwrap();
             old.restart().await.unwrap();
             old.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
         }
@@ -148,7 +149,7 @@ async fn stop(service: &Service) {
 
 /// Waits until every instance has published and applied more events, and every instance of
 /// order-service has accepted more orders. Without this check, the test would also pass if one
-/// release did all the work while the other release was stuck.
+/// release did all the work while the other release was stuck. Then runs the scheduled audit.
 async fn await_work_of_every_instance(pair: &Pair) {
     let mut waits = Vec::new();
     for service in &pair.orders {
@@ -162,6 +163,7 @@ async fn await_work_of_every_instance(pair: &Pair) {
         waits.push(await_rise(service, "outbox_published_total", "event_type"));
     }
     join_all(waits).await;
+    pair.auditor().ensure_no_loss().await.unwrap();
 }
 
 async fn await_rise(service: &Service, metric: &str, label: &str) {

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use async_nats::jetstream::response::Response;
-use e2e_tests::{Pair, PairBuilder, STREAMS, workspace};
+use e2e_tests::{Pair, PairBuilder, STREAMS};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use serde_json::{Value, json};
@@ -18,19 +18,13 @@ use crate::support::WAIT_TIMEOUT;
 use crate::support::cluster::await_current_replicas;
 use crate::support::http::{order_of, send};
 use crate::support::load::await_more_paid_orders;
+use crate::support::nats_users::{ALL_USERS, OPERATOR, config_with, pair_with_users};
 use crate::support::outboxctl::orders_ctl;
 
 const ORDER_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The orders before the move, which fill more than one batch of the relay and of the consumer.
 const EARLIER_ORDERS: i64 = 600;
-
-const OPERATOR: &str = "deploy/nats/operator.conf";
-const ALL_USERS: [&str; 3] = [
-    OPERATOR,
-    "order-service/deploy/nats.conf",
-    "payment-service/deploy/nats.conf",
-];
 
 #[tokio::test]
 #[ignore = "long drill: a broker cluster"]
@@ -108,28 +102,11 @@ async fn assert_move_works(leave_old_broker: impl AsyncFnOnce(&Nats, &Nats)) -> 
     new
 }
 
-/// A broker that syncs as ours does, with the users in these files. A client without a login is the
-/// administrator.
-fn config_with(files: &[&str]) -> String {
-    let read = |file: &&str| std::fs::read_to_string(workspace().join(file)).unwrap();
-    let users: String = files.iter().map(read).collect();
-    format!(
-        "jetstream {{ sync_interval: always }}
-         no_auth_user: administrator
-         authorization {{ users: [\n{{user: administrator, password: secret}}\n{users}] }}"
-    )
-}
-
 /// The pair's `NATS_URL` lists every server of `nats`, and its `STREAM_REPLICAS` is their number.
 fn pair_on(nats: Nats) -> PairBuilder {
-    Pair::builder()
-        .broker(nats)
+    pair_with_users(nats)
         .setting("DATABASE_POOL", "20")
         .setting("SHUTDOWN_DRAIN", "1s")
-        .order_setting("NATS_USER", "order-service")
-        .order_setting("NATS_PASSWORD", "order-secret")
-        .payment_setting("NATS_USER", "payment-service")
-        .payment_setting("NATS_PASSWORD", "payment-secret")
 }
 
 /// Places orders at the URL in `target` until `work` is done. Each request must get 201.

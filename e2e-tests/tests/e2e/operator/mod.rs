@@ -6,6 +6,7 @@ mod inbox;
 mod messages;
 mod pairs;
 mod replay;
+mod scheduled_audit;
 mod show;
 mod status;
 mod ui;

@@ -5,6 +5,7 @@ pub mod health;
 pub mod http;
 pub mod load;
 pub mod monitoring;
+pub mod nats_users;
 pub mod orders;
 pub mod outboxctl;
 pub mod role;
