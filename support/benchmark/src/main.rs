@@ -1,5 +1,6 @@
 //! `cargo dev bench`: throughput and latency, each against a baseline from the same run.
 
+mod audit;
 mod busy_aggregate;
 mod cdc;
 mod cluster;
@@ -115,6 +116,8 @@ enum Part {
     Backlog,
     /// Three stream replicas, versus one
     ThreeBrokers,
+    /// The scheduled audit, versus the full one
+    Audit,
     /// Resource use without traffic
     Idle,
 }
@@ -302,6 +305,7 @@ async fn measure(part: Part, bench: &mut Bench) -> anyhow::Result<()> {
         Part::Latency => orders::latency(bench).await,
         Part::Backlog => orders::backlog(bench).await,
         Part::ThreeBrokers => orders::three_brokers(bench).await,
+        Part::Audit => audit::audit(bench).await,
         Part::Idle => orders::idle(bench).await,
     }
 }

@@ -20,7 +20,7 @@ pub struct Pair {
     pub orders_db: PgPool,
     pub payments_db: PgPool,
     // After the services that use it.
-    _nats: Nats,
+    pub nats: Nats,
 }
 
 impl Pair {
@@ -62,7 +62,7 @@ impl Pair {
             payments,
             orders_db,
             payments_db,
-            _nats: nats,
+            nats,
         };
         // As in a service that has seen little traffic: statements are prepared, and planned for
         // tiny tables.
