@@ -209,6 +209,14 @@ impl Broker {
         self.client.connection_state() == State::Connected
     }
 
+    /// Returns a warning if the server is older than the oldest version that we test.
+    pub(crate) fn version_warning(&self) -> Option<String> {
+        // The version is empty until the first connection.
+        let version = self.client.server_info().version;
+        let is_too_old = !version.is_empty() && !self.client.is_server_compatible(2, 12, 0);
+        is_too_old.then(|| format!("NATS {version} is too old: the guarantees need 2.12 or newer"))
+    }
+
     /// Returns how many connections the client has made so far, which is also the number of the
     /// current connection. The number rises before the first message arrives on a new connection.
     ///

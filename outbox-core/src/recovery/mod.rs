@@ -118,6 +118,8 @@ impl Reconciler {
         loop {
             let state = DatabaseState::read(&self.outbox.db).await;
             self.outbox.health.report("database epoch", &state);
+            let warning = self.broker.version_warning();
+            self.outbox.health.set_warning("broker", warning.as_deref());
             let interval = if state.is_ok() {
                 CHECK_INTERVAL
             } else {
