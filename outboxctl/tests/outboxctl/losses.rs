@@ -529,3 +529,30 @@ async fn a_stream_that_comes_from_no_outbox_needs_no_database() {
         "{output:?}"
     );
 }
+
+#[tokio::test]
+async fn the_audit_fails_on_an_old_copy_of_an_outbox_but_not_on_a_purged_outbox() {
+    let fixture = Fixture::under_way().await;
+    let postgres = Postgres::shared().await.unwrap();
+    let copy = postgres
+        .save_database(&fixture.producer.url())
+        .await
+        .unwrap();
+    fixture.publish(1).await;
+    fixture.repair("outboxctl replay --since 1h --yes").await;
+    fixture
+        .repair("outboxctl purge --older-than 1ms --yes")
+        .await;
+    fixture.assert_no_loss(json!({})).await;
+
+    let output = fixture
+        .consumer
+        .with_peer(&postgres.url(copy.name()))
+        .run(&AUDIT)
+        .await;
+
+    assert!(
+        output.code == 1 && output.out.contains("an old copy"),
+        "{output:?}"
+    );
+}

@@ -26,7 +26,7 @@ use crate::admin::error::OperatorError;
 use crate::admin::operator::Operator;
 use crate::admin::stream_status::stream_status;
 use crate::db::with_db_timeout;
-use crate::event::Envelope;
+use crate::event::{Envelope, StreamSpec, WireMessage};
 use crate::nats::broker::{Broker, BrokerError};
 
 /// Compares each subscription of `operators` with the outboxes of its stream, unless that stream is
@@ -52,6 +52,18 @@ pub async fn audit_losses(
     broker.connected().await?;
 
     let mut audit = LossAudit::default();
+    for service in &services {
+        if let Some(spec) = &service.stream
+            && !skipped_streams.contains(&spec.name)
+            && is_behind_its_stream(service, spec, broker).await?
+        {
+            audit.missing_databases.push(format!(
+                "{} has newer events than the given database of {}: is that an old copy, or has it just been restored?",
+                spec.name,
+                spec.service()
+            ));
+        }
+    }
     for (index, consumer) in services.iter().enumerate() {
         for scope in &consumer.subscriptions {
             let Scope {
@@ -103,16 +115,47 @@ async fn comes_from_an_outbox(scope: &Scope, broker: &Broker) -> Result<bool, Br
     if scope.is_ordered {
         return Ok(true);
     }
-    if let Err(BrokerError::NoStream(_)) = broker.stream(&scope.stream).await {
-        return Ok(false);
-    }
     for filter in &scope.filters {
-        let first = broker.next_message(&scope.stream, filter, 1).await?;
-        if first.is_some_and(|first| Envelope::read(&first.message).is_ok()) {
+        let first = next_message(broker, &scope.stream, filter, 1).await?;
+        if first.is_some_and(|first| Envelope::read(&first).is_ok()) {
             return Ok(true);
         }
     }
     Ok(false)
+}
+
+/// Returns true if the stream goes on with an event that this outbox has never had. After a move to
+/// a new database, a forgotten URL still leads to the old one. All its events have arrived, so the
+/// audit would pass for ever.
+async fn is_behind_its_stream(
+    producer: &Service,
+    spec: &StreamSpec,
+    broker: &Broker,
+) -> Result<bool, OperatorError> {
+    let next = producer.high_watermark().await? + 1;
+    let message = next_message(broker, &spec.name, &spec.subjects(), next).await?;
+    // A replay leaves no mark, so its message can outlive the event.
+    let event = message
+        .filter(|message| !message.is_replay())
+        .and_then(|message| Envelope::read(&message).ok());
+    match event {
+        Some(event) if event.source == spec.source => Ok(!producer.knows(event.id).await?),
+        _ => Ok(false),
+    }
+}
+
+/// A stream that its producer has not created yet counts as empty.
+async fn next_message(
+    broker: &Broker,
+    stream: &str,
+    subjects: &str,
+    sequence: u64,
+) -> Result<Option<WireMessage>, BrokerError> {
+    if let Err(BrokerError::NoStream(_)) = broker.stream(stream).await {
+        return Ok(None);
+    }
+    let stored = broker.next_message(stream, subjects, sequence).await?;
+    Ok(stored.map(|stored| stored.message))
 }
 
 /// Names the consumers of the service's own stream that were not compared. Their own audits answer

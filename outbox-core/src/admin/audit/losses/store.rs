@@ -76,6 +76,18 @@ impl Service {
         self.fetch_value(sqlx::query_as("SELECT now()")).await
     }
 
+    /// Returns the highest stream sequence with which the outbox has marked an event.
+    pub async fn high_watermark(&self) -> Result<u64, OperatorError> {
+        self.fetch_value(sqlx::query_as(HIGH_WATERMARK))
+            .await
+            .map(i64::unsigned_abs)
+    }
+
+    /// Returns true if the outbox has this event, or if an operator has erased it.
+    pub async fn knows(&self, event_id: Uuid) -> Result<bool, OperatorError> {
+        self.fetch_value(sqlx::query_as(KNOWS).bind(event_id)).await
+    }
+
     /// Returns the next ids of the outbox in ascending order, or `None` after the last page. `cursor`
     /// is the lowest id that is still to be read.
     pub async fn next_page(
@@ -219,6 +231,13 @@ SELECT consumer AS durable, stream, array_agg(DISTINCT filter) AS filters, bool_
 FROM inbox_subscriptions
 GROUP BY consumer, stream
 ORDER BY consumer, stream";
+
+const HIGH_WATERMARK: &str = "
+SELECT greatest(stream_sequence, (SELECT max(stream_sequence) FROM outbox_deliveries)) FROM outbox_retention_watermark";
+
+const KNOWS: &str = "
+SELECT EXISTS (SELECT FROM outbox_events WHERE event_id = $1)
+    OR EXISTS (SELECT FROM operator_actions WHERE command = 'erase' AND details -> 'event_ids' ? $1::text)";
 
 /// One array is much cheaper to send and to decode than 5,000 rows.
 const PAGE: &str = "SELECT ARRAY(SELECT event_id FROM outbox_deliveries WHERE event_id >= $1 ORDER BY event_id LIMIT $2)";
