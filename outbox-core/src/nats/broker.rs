@@ -378,6 +378,18 @@ impl Broker {
             .await
     }
 
+    /// Fetches the last message whose subject matches the filter `subjects`. Returns `None` if the
+    /// stream holds no such message.
+    #[doc(hidden)]
+    pub async fn last_message(
+        &self,
+        stream: &str,
+        subjects: &str,
+    ) -> Result<Option<StoredMessage>, BrokerError> {
+        self.stored_message(stream, json!({"last_by_subj": subjects}))
+            .await
+    }
+
     /// Fetches one message through the JetStream API. The broker wraps the message in JSON, so we
     /// can read even a message whose malformed headers would end the client's connection if the
     /// message were delivered directly.

@@ -538,11 +538,13 @@ async fn the_audit_fails_on_an_old_copy_of_an_outbox_but_not_on_a_purged_outbox(
         .save_database(&fixture.producer.url())
         .await
         .unwrap();
-    fixture.publish(1).await;
+    let purge = "outboxctl purge --older-than 1ms --yes";
+    // The stream ends first with the replay of a purged event, and then with a purged event itself.
     fixture.repair("outboxctl replay --since 1h --yes").await;
-    fixture
-        .repair("outboxctl purge --older-than 1ms --yes")
-        .await;
+    fixture.repair(purge).await;
+    fixture.assert_no_loss(json!({})).await;
+    fixture.publish(1).await;
+    fixture.repair(purge).await;
     fixture.assert_no_loss(json!({})).await;
 
     let output = fixture

@@ -26,8 +26,9 @@ use crate::admin::error::OperatorError;
 use crate::admin::operator::Operator;
 use crate::admin::stream_status::stream_status;
 use crate::db::with_db_timeout;
-use crate::event::{Envelope, StreamSpec, WireMessage};
+use crate::event::{Envelope, StreamSpec};
 use crate::nats::broker::{Broker, BrokerError};
+use crate::nats::message::StoredMessage;
 
 /// Compares each subscription of `operators` with the outboxes of its stream, unless that stream is
 /// among `skipped_streams`. With a `recheck_delay` of 2 s, an event that looks lost is checked again
@@ -116,46 +117,47 @@ async fn comes_from_an_outbox(scope: &Scope, broker: &Broker) -> Result<bool, Br
         return Ok(true);
     }
     for filter in &scope.filters {
-        let first = next_message(broker, &scope.stream, filter, 1).await?;
-        if first.is_some_and(|first| Envelope::read(&first).is_ok()) {
+        let last = last_message(broker, &scope.stream, filter).await?;
+        if last.is_some_and(|last| Envelope::read(&last.message).is_ok()) {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-/// Returns true if the stream goes on with an event that this outbox has never had. After a move to
-/// a new database, a forgotten URL still leads to the old one. All its events have arrived, so the
-/// audit would pass for ever.
+/// Returns true if the stream ends with an event that this outbox has never had. Suppose that you
+/// move a service to a new database, and the audit still has the URL of the old one. All events of
+/// the old database have arrived, so without this check the audit would pass for ever.
 async fn is_behind_its_stream(
     producer: &Service,
     spec: &StreamSpec,
     broker: &Broker,
 ) -> Result<bool, OperatorError> {
-    let next = producer.high_watermark().await? + 1;
-    let message = next_message(broker, &spec.name, &spec.subjects(), next).await?;
-    // A replay leaves no mark, so its message can outlive the event.
-    let event = message
-        .filter(|message| !message.is_replay())
-        .and_then(|message| Envelope::read(&message).ok());
-    match event {
-        Some(event) if event.source == spec.source => Ok(!producer.knows(event.id).await?),
+    let Some(last) = last_message(broker, &spec.name, &spec.subjects()).await? else {
+        return Ok(false);
+    };
+    // Retention may have deleted the event of a message up to the high watermark. A replay leaves
+    // no mark, so the same holds for its message above the watermark.
+    if last.sequence <= producer.high_watermark().await? || last.message.is_replay() {
+        return Ok(false);
+    }
+    match Envelope::read(&last.message) {
+        Ok(event) if event.source == spec.source => Ok(!producer.knows(event.id).await?),
         _ => Ok(false),
     }
 }
 
 /// A stream that its producer has not created yet counts as empty.
-async fn next_message(
+async fn last_message(
     broker: &Broker,
     stream: &str,
     subjects: &str,
-    sequence: u64,
-) -> Result<Option<WireMessage>, BrokerError> {
-    if let Err(BrokerError::NoStream(_)) = broker.stream(stream).await {
-        return Ok(None);
+) -> Result<Option<StoredMessage>, BrokerError> {
+    match broker.stream(stream).await {
+        Ok(_) => broker.last_message(stream, subjects).await,
+        Err(BrokerError::NoStream(_)) => Ok(None),
+        Err(error) => Err(error),
     }
-    let stored = broker.next_message(stream, subjects, sequence).await?;
-    Ok(stored.map(|stored| stored.message))
 }
 
 /// Names the consumers of the service's own stream that were not compared. Their own audits answer
