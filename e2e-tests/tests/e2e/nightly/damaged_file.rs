@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use anyhow::Context;
 use e2e_tests::Pair;
-use futures::{StreamExt, stream};
 use sqlx::PgPool;
 use test_support::outboxctl::Ctl;
 use test_support::{Nats, await_rows, eventually};
@@ -13,6 +12,7 @@ use uuid::Uuid;
 
 use crate::support::cluster::{await_current_replicas, let_server_lead};
 use crate::support::health::await_healthy;
+use crate::support::orders::place_orders;
 use crate::support::outboxctl::{orders_ctl, payments_ctl};
 
 const ORDERS: usize = 7_000;
@@ -82,11 +82,7 @@ async fn backlog_of_orders(nats: Nats) -> (Pair, BTreeSet<Uuid>) {
     let builder = Pair::builder().setting("STREAM_MAX_BYTES", "30000000");
     let pair = builder.broker(nats).start().await;
     pair.payments[0].kill().await.unwrap();
-    let orders = stream::repeat_with(|| pair.place_with_retries(100))
-        .take(ORDERS)
-        .buffer_unordered(8)
-        .collect()
-        .await;
+    let orders = BTreeSet::from_iter(place_orders(&pair, ORDERS).await);
     await_published(&pair.orders_db).await;
     (pair, orders)
 }

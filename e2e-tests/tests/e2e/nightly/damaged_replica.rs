@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use e2e_tests::Pair;
-use futures::{StreamExt, stream};
 use test_support::outboxctl::kinds;
 use test_support::{Nats, await_rows, eventually};
 use uuid::Uuid;
 
 use crate::support::cluster::{await_current_replicas, let_server_lead};
 use crate::support::load::{await_more_paid_orders, under_load};
+use crate::support::orders::place_orders;
 use crate::support::outboxctl::orders_ctl;
 
 const BACKLOG: usize = 1_000;
@@ -86,11 +86,7 @@ async fn damage_last_server(role: Role) -> (Pair, BTreeSet<Uuid>) {
     let first = pair.place_with_retries(100).await;
     pair.await_status(first, "paid").await;
     pair.payments[0].kill().await.unwrap();
-    let orders: Vec<Uuid> = stream::repeat_with(|| pair.place_with_retries(100))
-        .take(BACKLOG)
-        .buffered(8)
-        .collect()
-        .await;
+    let orders = place_orders(&pair, BACKLOG).await;
     let unpublished = "SELECT count(*) FROM outbox_deliveries WHERE published_at IS NULL";
     await_rows(&pair.orders_db, unpublished, &["0"]).await;
     await_current_replicas(&pair.nats).await;

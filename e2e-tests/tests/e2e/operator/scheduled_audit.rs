@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 
 use e2e_tests::{Auditor, Pair, Service, Verdict, workspace};
-use futures::{StreamExt, stream};
 use outbox_core::db::read_source;
 use outbox_core::nats::OutboxStream;
 use reqwest::Url;
@@ -12,11 +11,11 @@ use sqlx::PgPool;
 use test_support::things::{TestRelay, broker, drain, run, take_messages};
 use test_support::{Nats, await_rows};
 use tokio::process::Command;
-use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::load::{await_more_paid_orders, under_load};
 use crate::support::nats_users::{ALL_USERS, config_with, pair_with_users};
+use crate::support::orders::place_orders;
 
 const PENDING: &str = "SELECT count(*) FROM orders WHERE status = 'pending'";
 
@@ -27,7 +26,7 @@ async fn a_changed_bit_in_a_payload_is_found_after_traffic_has_stopped() {
     let pair = pair_with_users(nats).start().await;
     let operator = Operator::of(&pair).await;
     pair.payments[0].kill().await.unwrap();
-    let orders = place(&pair, 300).await;
+    let orders = BTreeSet::from_iter(place_orders(&pair, 300).await);
     let published = "SELECT count(published_at) FROM outbox_deliveries";
     await_rows(&pair.orders_db, published, &["300"]).await;
     pair.orders[0].kill().await.unwrap();
@@ -89,7 +88,7 @@ async fn events_that_went_to_another_broker_are_found() {
     // Without payments, no `OrderPaid` joins these events.
     pair.payments[0].kill().await.unwrap();
     for (nats, count) in [(&pair.nats, 100), (&old_broker, 60), (&pair.nats, 1)] {
-        orders.extend(place(&pair, count).await);
+        orders.extend(place_orders(&pair, count).await);
         let stream = OutboxStream::new(
             broker(nats, "relay").await,
             spec.clone(),
@@ -126,14 +125,6 @@ async fn await_checkpoint(pair: &Pair) {
     let has_passed =
         format!("SELECT max(sequence) >= {end} FROM stream_checkpoints WHERE stream = 'PAYMENTS'");
     await_rows(&pair.orders_db, &has_passed, &["t"]).await;
-}
-
-async fn place(pair: &Pair, orders: usize) -> BTreeSet<Uuid> {
-    stream::repeat_with(|| pair.place_with_retries(100))
-        .take(orders)
-        .buffer_unordered(8)
-        .collect()
-        .await
 }
 
 /// outboxctl for each service, as its pods in Kubernetes have it.

@@ -2,6 +2,7 @@
 
 use async_nats::HeaderMap;
 use e2e_tests::{Order, Pair};
+use futures::{StreamExt, stream};
 use serde_json::{Value, json};
 use test_support::await_rows;
 use uuid::Uuid;
@@ -9,6 +10,15 @@ use uuid::Uuid;
 pub async fn paid(pair: &Pair) -> Order {
     let order = pair.place(100, "EUR").await;
     pair.await_status(order.id, "paid").await
+}
+
+/// Places `count` orders, eight at a time, and returns their ids, the earliest request first.
+pub async fn place_orders(pair: &Pair, count: usize) -> Vec<Uuid> {
+    stream::repeat_with(|| pair.place_with_retries(100))
+        .take(count)
+        .buffered(8)
+        .collect()
+        .await
 }
 
 pub async fn event_of(pair: &Pair, order: Uuid, event_type: &str) -> Uuid {
