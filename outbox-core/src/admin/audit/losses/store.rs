@@ -39,7 +39,7 @@ pub(super) struct Event {
     pub published_at: Option<Timestamp>,
     /// The sequence in the event's mark, or 0.
     pub stream_sequence: i64,
-    /// True if the event was published after the comparison had begun.
+    /// True if the event was published after the start of the comparison.
     pub is_new: bool,
 }
 
