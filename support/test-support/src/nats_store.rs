@@ -48,10 +48,13 @@ impl Nats {
     /// The bit is in the length of a record, which makes the broker drop the rest of the file. After
     /// a change anywhere else in a record, the broker skips that message and does not count it.
     pub async fn damage_first_file(&self, stream: &str) -> anyhow::Result<()> {
-        // Each record begins with its length, with the low byte first. Ours are below 64 KiB.
+        // Each record begins with its length, in four bytes with the lowest first. Ours are below
+        // 64 KiB. We change the highest byte, so that the record cannot fit into the file. With a
+        // length that is only a little wrong, the broker reads on at the wrong place, and the bytes
+        // that it happens to find there can make it list intact messages as deleted.
         const FIND_RECORD: &str = "{
             for (i = 1; i <= NF; i++) {
-                if (position == start && start >= target) { print start; exit }
+                if (position == start && start >= target) { print start + 3; exit }
                 if (position == start) low = $i
                 if (position++ == start + 1) start += low + 256 * $i
             }
