@@ -4,6 +4,11 @@
 SELECT format('CREATE ROLE %I LOGIN PASSWORD %L', :'role', :'password')
 WHERE NOT EXISTS (SELECT FROM pg_roles WHERE rolname = :'role') \gexec
 
+-- A password keeps the number of iterations with which it was hashed. So if the role is older than the server's present
+-- scram_iterations (see docker-compose.yml), set the password again. PostgreSQL 15 has no such setting, and changes nothing.
+SELECT format('ALTER ROLE %I PASSWORD %L', rolname, :'password') FROM pg_authid
+WHERE rolname = :'role' AND rolpassword NOT LIKE 'SCRAM-SHA-256$' || current_setting('scram_iterations', true) || ':%' \gexec
+
 SELECT format('CREATE DATABASE %I OWNER %I', :'database', :'role')
 WHERE NOT EXISTS (SELECT FROM pg_database WHERE datname = :'database') \gexec
 

@@ -53,7 +53,12 @@ services:
   postgres:
     image: postgres:18-alpine
     restart: unless-stopped
-    command: [-c, wal_level=logical] # for RELAY=cdc
+    # wal_level is for RELAY=cdc.
+    #
+    # scram_iterations is for a laptop only, because it makes a stolen hash easier to crack. Remove it before you give this
+    # server a real password. With the default of 4096, each login takes an unoptimised program so long that a burst of
+    # requests times out before the pool has filled.
+    command: [-c, wal_level=logical, -c, scram_iterations=64]
     environment:
       POSTGRES_PASSWORD: postgres
     volumes:
