@@ -98,7 +98,7 @@ services:
   # The web UI. It only reads.
   ui:
     <<: *program
-    build: { context: ., args: { PROFILE: compose } }
+    build: { context: ., args: { PROFILE: "${BUILD_PROFILE:-compose}" } } # BUILD_PROFILE=release optimises
     command: [outboxctl, serve]
     depends_on: [] # operators need it during an outage
     environment:
