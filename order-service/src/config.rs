@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clap::Parser;
+use clap::{Parser, Subcommand};
 use service_kit::config::{ServiceConfig, Switch, duration};
 
 /// Takes orders and publishes an event for each change. You can give every setting as a flag or as
@@ -22,4 +22,16 @@ pub struct Config {
     /// throughput.
     #[arg(long, env, default_value = "off")]
     pub group_commit: Switch,
+    #[command(subcommand)]
+    pub command: Option<Command>,
+}
+
+/// The commands that only this service has.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Cancel any customer's order. This is a dry run until you add --yes. The exit code is 1 if
+    /// the order is unknown or declined, or if the command has failed.
+    ///
+    /// Set DATABASE_URL to the service's own URL, or give its flag before `cancel`.
+    Cancel(crate::cancel::Options),
 }

@@ -7,8 +7,9 @@
 //!    `store`, and the event types are in `events`.
 //! 3. `handler` changes the order when payment-service reports what became of the payment.
 //!
-//! You can leave `idempotency`, `repair` and `group_commit` for later.
+//! You can leave `idempotency`, `repair`, `group_commit` and the operator's `cancel` for later.
 
+mod cancel;
 mod commands;
 mod config;
 mod events;
@@ -29,7 +30,7 @@ use outbox_core::{Handler, Handlers, Subscription};
 use service_kit::config::Switch;
 use service_kit::{Service, StartError};
 
-use crate::config::Config;
+use crate::config::{Command, Config};
 use crate::group_commit::BatchedPayments;
 use crate::handler::{PaymentCaptured, PaymentDeclined, PaymentEventHandler, PaymentRefunded};
 use crate::repair::OrderRepairer;
@@ -50,6 +51,10 @@ pub fn run() -> ExitCode {
 /// Adds the parts of the service that may depend on the settings, and then serves until shutdown.
 /// The commands `migrate` and `health` do not call this function.
 async fn start(service: Service, config: Config) -> Result<ExitCode, StartError> {
+    if let Some(Command::Cancel(options)) = &config.command {
+        return cancel::run(&config.service, options).await;
+    }
+
     let payments = Subscription::new(handler::stream(), SERVICE);
     let service = match config.group_commit {
         Switch::Off => service

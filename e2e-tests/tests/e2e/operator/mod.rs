@@ -1,6 +1,7 @@
 //! outboxctl and its web UI, beside running services. The other tests are in outboxctl.
 
 mod audit;
+mod cancel;
 mod erase;
 mod inbox;
 mod messages;

@@ -1,0 +1,90 @@
+//! `order-service cancel`, which needs the service's database and no token.
+
+use e2e_tests::Pair;
+use sqlx::PgPool;
+use test_support::outboxctl::{CtlOutput, capture};
+use test_support::{await_rows, new_database, program};
+use tokio::process::Command;
+use tokio::time::timeout;
+use uuid::Uuid;
+
+use crate::support::WAIT_TIMEOUT;
+use crate::support::orders::paid;
+
+const CANCELLATIONS: &str =
+    "SELECT count(*) FROM outbox_events WHERE event_type = 'OrderCancelled'";
+
+/// Runs the command with tokens on, as in a pod, and with addresses on which nobody can listen.
+async fn cancel(database_url: &str, order: Uuid, flags: &[&str]) -> CtlOutput {
+    let mut command = Command::new(program("order-service").await.unwrap());
+    command
+        .args(["cancel", &order.to_string()])
+        .args(flags)
+        .env_clear()
+        .env("DATABASE_URL", database_url)
+        .env("OIDC_ISSUER", "https://issuer.invalid")
+        .env("OIDC_AUDIENCE", "shop")
+        .env("HTTP_ADDR", "192.0.2.1:8080")
+        .env("ADMIN_ADDR", "192.0.2.1:9080")
+        .kill_on_drop(true);
+    let output = timeout(WAIT_TIMEOUT, command.output()).await;
+    capture(output.unwrap().unwrap())
+}
+
+#[track_caller]
+fn assert_one_line(output: CtlOutput, code: i32, text: &str) {
+    let printed = format!("{}{}", output.out, output.err);
+    assert_eq!(
+        (output.code, printed.lines().count()),
+        (code, 1),
+        "{output:?}"
+    );
+    assert!(printed.contains(text), "{output:?}");
+}
+
+#[tokio::test]
+async fn an_operator_cancels_an_order_once_and_only_with_yes() {
+    let pair = Pair::start().await;
+    let url = &pair.orders_url;
+    let order = paid(&pair).await.id;
+    let declined = pair.place(513, "EUR").await.id;
+    pair.await_status(declined, "declined").await;
+
+    assert_one_line(cancel(url, order, &[]).await, 0, "is paid");
+    for flags in [&[][..], &["--yes"]] {
+        assert_one_line(cancel(url, declined, flags).await, 1, "declined");
+        assert_one_line(cancel(url, Uuid::nil(), flags).await, 1, "no such order");
+    }
+    await_rows(&pair.orders_db, CANCELLATIONS, &["0"]).await;
+
+    assert_one_line(cancel(url, order, &["--yes"]).await, 0, "now cancelled");
+    let refunded = pair.await_status(order, "refunded").await;
+
+    assert_one_line(cancel(url, order, &["--yes"]).await, 0, "already refunded");
+    assert_eq!(pair.order(order).await.version, refunded.version);
+    pair.assert_guarantees(&[order, declined].into()).await;
+}
+
+#[tokio::test]
+async fn a_cancellation_is_refused_until_a_restarted_database_is_reconciled() {
+    let pair = Pair::builder().own_servers().start().await;
+    let order = paid(&pair).await.id;
+    pair.orders[0].kill().await.unwrap();
+    pair.postgres().stop().await.unwrap();
+    pair.postgres().restart().await.unwrap();
+
+    let output = cancel(&pair.orders_url, order, &["--yes"]).await;
+
+    assert_one_line(output, 1, "not reconciled");
+    await_rows(&pair.orders_db, CANCELLATIONS, &["0"]).await;
+}
+
+#[tokio::test]
+async fn a_cancellation_does_not_migrate_a_wrong_database() {
+    let url = new_database("empty").await.unwrap();
+
+    assert_one_line(cancel(&url, Uuid::nil(), &["--yes"]).await, 1, "orders");
+
+    let tables = "SELECT tablename FROM pg_tables WHERE schemaname = 'public'";
+    await_rows(&PgPool::connect(&url).await.unwrap(), tables, &[]).await;
+}
