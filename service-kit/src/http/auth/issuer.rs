@@ -69,8 +69,8 @@ impl Issuer {
         }))
     }
 
-    /// Returns the subject of a valid token.
-    pub async fn verify(&self, token: &str) -> Result<String, Problem> {
+    /// Returns the claims of a valid token.
+    pub async fn verify(&self, token: &str) -> Result<Value, Problem> {
         let header = decode_header(token)
             .ok()
             .filter(|header| ALGORITHMS.contains(&header.alg));
@@ -82,12 +82,7 @@ impl Issuer {
         validation.set_required_spec_claims(&["iss", "aud", "exp"]);
         validation.validate_nbf = true;
         validation.leeway = 5; // seconds of clock skew
-        let claims: Value = decode(token, &key, &validation).map_err(invalid)?.claims;
-        claims["sub"]
-            .as_str()
-            .filter(|sub| !sub.is_empty())
-            .map(str::to_owned)
-            .ok_or_else(|| invalid("no subject"))
+        Ok(decode(token, &key, &validation).map_err(invalid)?.claims)
     }
 
     /// An unknown id may be a new key, so it waits for a refresh.

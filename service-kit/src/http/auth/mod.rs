@@ -1,11 +1,15 @@
 //! Optional authentication with bearer tokens (RFC 6750).
 
 mod issuer;
+#[cfg(test)]
+mod tests;
 
+use std::fmt;
 use std::sync::Arc;
 
 use axum::extract::{Extension, FromRequestParts, MatchedPath, Request, State};
 use axum::http::header::AUTHORIZATION;
+use serde_json::Value;
 use uuid::Uuid;
 
 pub use self::issuer::Issuer;
@@ -13,18 +17,58 @@ use super::headers::single;
 use super::problem::Problem;
 
 /// Extracts the authenticated caller.
-#[derive(Debug, Clone, FromRequestParts)]
+#[derive(Clone, FromRequestParts)]
 #[from_request(via(Extension))]
 #[non_exhaustive]
 pub struct Caller {
     /// The token's subject, hashed (UUIDv5) unless it is a UUID. `None` if authentication is off.
     pub id: Option<Uuid>,
+    claims: Arc<Value>,
+}
+
+/// Leaves the claims out, because they often hold personal data, and you may log a `Caller`.
+impl fmt::Debug for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Caller")
+            .field("id", &self.id)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Caller {
     /// Creates a caller, for example for a test. `None` stands for a service without authentication.
     pub fn new(id: Option<Uuid>) -> Self {
-        Self { id }
+        Self {
+            id,
+            claims: Arc::default(),
+        }
+    }
+
+    /// Gives the caller these claims, for example to test a route that requires a role. The `id`
+    /// stays as it is, even if the claims have a subject.
+    #[must_use]
+    pub fn with_claims(self, claims: Value) -> Self {
+        Self {
+            claims: Arc::new(claims),
+            ..self
+        }
+    }
+
+    /// Returns all claims of the verified token as a JSON object, or `null` if authentication is
+    /// off. In both cases, a claim that is missing reads as `null`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use serde_json::json;
+    /// use service_kit::http::Caller;
+    ///
+    /// let caller = Caller::new(Some(uuid::Uuid::new_v4())).with_claims(json!({"tenant": "acme"}));
+    /// assert_eq!(caller.claims()["tenant"], "acme");
+    /// assert!(caller.claims()["roles"].is_null());
+    /// ```
+    pub fn claims(&self) -> &Value {
+        &self.claims
     }
 
     /// Returns true if the caller is `owner`, or authentication is off.
@@ -47,19 +91,22 @@ pub async fn authenticate(
     {
         return Ok(request);
     }
-    let mut id = None;
+    let mut caller = Caller::new(None);
     if let Some(issuer) = issuer {
         let (_, token) = single(request.headers(), &AUTHORIZATION)?
             .and_then(|value| value.split_once(' '))
             .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
             .ok_or_else(|| issuer::invalid("missing"))?;
-        let subject = issuer.verify(token.trim()).await?;
-        id = Some(
-            subject
-                .parse()
-                .unwrap_or_else(|_| Uuid::new_v5(&Uuid::NAMESPACE_OID, subject.as_bytes())),
-        );
+        let claims = issuer.verify(token.trim()).await?;
+        let subject = claims["sub"]
+            .as_str()
+            .filter(|subject| !subject.is_empty())
+            .ok_or_else(|| issuer::invalid("no subject"))?;
+        let id = subject
+            .parse()
+            .unwrap_or_else(|_| Uuid::new_v5(&Uuid::NAMESPACE_OID, subject.as_bytes()));
+        caller = Caller::new(Some(id)).with_claims(claims);
     }
-    request.extensions_mut().insert(Caller::new(id));
+    request.extensions_mut().insert(caller);
     Ok(request)
 }
