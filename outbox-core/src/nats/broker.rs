@@ -132,7 +132,10 @@ impl Broker {
     /// provider. This function cannot check that there is one, and without one the client's
     /// background task panics. So call `CryptoProvider::install_default` first.
     pub async fn connect_with(url: &str, options: ConnectOptions) -> Result<Self, BrokerError> {
-        let servers = servers(url)?;
+        let servers = servers(url)?
+            .into_iter()
+            .map(without_login)
+            .collect::<Result<Vec<_>, _>>()?;
         let hosts: Vec<String> = servers
             .iter()
             .map(|server| format!("{}:{}", server.host(), server.port()))
@@ -434,6 +437,16 @@ fn servers(url: &str) -> Result<Vec<ServerAddr>, BrokerError> {
         let advice = "write a URL that begins with nats://, tls://, ws:// or wss://";
         BrokerError::Setting(format!("{error}; {advice}").into())
     })
+}
+
+/// async-nats logs a server's whole URL at the level `debug`, so the URL that it gets must have no
+/// password or token. The login travels in the connect options.
+fn without_login(server: ServerAddr) -> Result<ServerAddr, BrokerError> {
+    let mut url = server.into_inner();
+    // These fail only for a URL without a host, which cannot have a login either.
+    let _ = url.set_password(None);
+    let _ = url.set_username("");
+    ServerAddr::from_url(url).map_err(|error| BrokerError::Setting(error.into()))
 }
 
 /// rustls panics unless the application has installed a crypto provider, or has enabled the feature

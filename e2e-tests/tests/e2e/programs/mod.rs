@@ -3,4 +3,5 @@
 mod connections;
 mod lifecycle;
 mod retention;
+mod secrets;
 mod settings;

@@ -1,0 +1,144 @@
+//! No program logs a secret of its settings, even at the level `trace`, at which our dependencies
+//! log too. Each secret contains `MARKER`.
+
+use anyhow::ensure;
+use e2e_tests::{MockGateway, Pair, Reply, Service};
+use reqwest::Url;
+use sqlx::PgPool;
+use test_support::outboxctl::{Ctl, published_outbox};
+use test_support::rows::run;
+use test_support::ui_server::UiServer;
+use test_support::{Nats, Postgres, eventually, http_client, private_folder};
+
+use crate::support::WAIT_TIMEOUT;
+use crate::support::orders::paid;
+
+const MARKER: &str = "hunter2";
+
+fn with_login(url: &str, user: &str) -> String {
+    let mut url: Url = url.parse().unwrap();
+    url.set_username(user).unwrap();
+    url.set_password(Some(MARKER)).unwrap();
+    url.into()
+}
+
+#[track_caller]
+fn assert_absent(secret: &str, log: &str) {
+    assert_eq!(log.lines().find(|line| line.contains(secret)), None);
+}
+
+async fn await_log(program: &Service, text: &str) {
+    eventually(WAIT_TIMEOUT, text, async || {
+        ensure!(program.log().contains(text), "it is not in the log");
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn programs_at_work_log_no_secret() {
+    let users = format!(
+        "no_auth_user: shop, authorization {{ users: [{{user: shop, password: {MARKER}}}] }}"
+    );
+    let nats = Nats::single(&users).await.unwrap();
+    let nats_url = with_login(nats.url(), "shop");
+    let postgres = Postgres::start().await.unwrap();
+    let admin = PgPool::connect(&postgres.url("postgres")).await.unwrap();
+    run(
+        &admin,
+        &format!("CREATE USER shop SUPERUSER PASSWORD '{MARKER}'"),
+    )
+    .await;
+    let orders = with_login(&postgres.create_database("orders").await.unwrap(), "shop");
+    let payments = with_login(&postgres.create_database("payments").await.unwrap(), "shop");
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    let collector = MockGateway::start(|_| Reply::Status(401)).await;
+
+    let pair = Pair::builder()
+        .broker(nats)
+        .databases(&orders, &payments)
+        .setting("RUST_LOG", "trace")
+        .setting("NATS_URL", &nats_url)
+        .setting("OTEL_EXPORTER_OTLP_ENDPOINT", collector.url())
+        .setting("OTEL_EXPORTER_OTLP_HEADERS", &format!("api-key={MARKER}"))
+        .order_setting("RELAY", "cdc")
+        .order_setting("REPLICATION_URL", &orders)
+        .payment_setting("PAYMENT_GATEWAY_URL", &with_login(gateway.url(), "shop"))
+        .payment_setting("GATEWAY_API_KEY", MARKER)
+        .payment_setting("GATEWAY_WEBHOOK_SECRET", MARKER)
+        .start()
+        .await;
+    paid(&pair).await;
+
+    let ctl = Ctl::at(&orders, &nats_url)
+        .with_peer(&payments)
+        .with_setting("RUST_LOG", "trace");
+    let audit = ctl.run(&["audit", "--losses"]).await;
+    assert_eq!(audit.code, 0, "{audit:?}");
+    assert_absent(MARKER, &(audit.out + &audit.err));
+    let ui = UiServer::start(&ctl, &["--ui-token", MARKER]).await;
+    let page = http_client().get(ui.url("/flow")).bearer_auth(MARKER);
+    assert_eq!(UiServer::status(page).await, 200);
+    assert_absent(MARKER, &ui.into_log().await);
+    for service in [&pair.orders[0], &pair.payments[0]] {
+        await_log(service, "the trace receiver takes no spans").await;
+        await_log(service, "write operation: CONNECT").await;
+        assert_absent(MARKER, &service.log());
+    }
+}
+
+#[tokio::test]
+async fn no_kind_of_nats_login_is_logged() {
+    let folder = private_folder("logins").unwrap();
+    let file = |name: &str, content: &str| {
+        let path = folder.path().join(name);
+        std::fs::write(&path, content).unwrap();
+        path.display().to_string()
+    };
+    let users = "no_auth_user: other, authorization { users: [{user: other, password: other}] }";
+    let nats = Nats::single(users).await.unwrap();
+    let (_outbox, ctl) = published_outbox(0).await;
+    let database = ctl.url();
+    let with_password = with_login(nats.url(), "shop");
+    let with_token = nats.url().replace("://", &format!("://{MARKER}@"));
+    let two_servers = format!("{with_password},ws://shop:{MARKER}@127.0.0.1:1");
+    // A seed has a checksum, so it cannot contain the marker.
+    let seed = nkeys::KeyPair::new_user().seed().unwrap();
+    let nkey = file("nkey", &seed);
+    let creds = file("creds", &format!("eyJ{MARKER}\n{seed}"));
+
+    for login in [
+        vec![("NATS_URL", &*with_password)],
+        vec![("NATS_URL", &with_token)],
+        vec![("NATS_URL", &two_servers)],
+        vec![("NATS_USER", "shop"), ("NATS_PASSWORD", MARKER)],
+        vec![("NATS_USER", MARKER)],
+        vec![("NATS_TOKEN", MARKER)],
+        vec![("NATS_NKEY", &nkey)],
+        vec![("NATS_CREDS", &creds)],
+    ] {
+        let mut settings = vec![
+            ("RUST_LOG", "trace"),
+            ("DATABASE_URL", &database),
+            ("NATS_URL", nats.url()),
+        ];
+        settings.extend(login);
+        let program = Service::start("outbox-relay", &settings).await.unwrap();
+        // The broker refuses a wrong password, but takes some kinds of login for none at all.
+        eventually(
+            WAIT_TIMEOUT,
+            "the broker has answered the login",
+            async || {
+                let log = program.log();
+                ensure!(
+                    log.contains("check the user and the password")
+                        || log.contains("connected to the broker")
+                );
+                Ok(())
+            },
+        )
+        .await;
+        assert_absent(MARKER, &program.log());
+        assert_absent(&seed, &program.log());
+    }
+}
