@@ -202,8 +202,8 @@ fn parse(url: &str, application: &str) -> Result<PgConnectOptions, BoxError> {
     {
         return Err("write sslmode=require in place of sslmode=no-verify".into());
     }
-    // Poolers refuse `extra_float_digits`, and binary values do not need it.
-    let options = PgConnectOptions::from_url(&url)?.extra_float_digits(None);
+    // sqlx logs an unknown parameter with its value, which may be a secret such as `sslpassword`. So
+    // we refuse such a parameter before sqlx sees the URL.
     for (name, value) in url.query_pairs() {
         // Merely removing one of these would give up TLS, or put the tables into another schema.
         match &*name {
@@ -227,14 +227,16 @@ fn parse(url: &str, application: &str) -> Result<PgConnectOptions, BoxError> {
                 "remove sslrootcert=system: the public authorities are trusted without it".into(),
             );
         }
-        if name == "sslrootcert"
-            && !matches!(
-                options.get_ssl_mode(),
-                PgSslMode::VerifyCa | PgSslMode::VerifyFull
-            )
-        {
-            return Err("sslrootcert needs sslmode=verify-full or verify-ca".into());
-        }
+    }
+    // Poolers refuse `extra_float_digits`, and binary values do not need it.
+    let options = PgConnectOptions::from_url(&url)?.extra_float_digits(None);
+    if url.query_pairs().any(|(name, _)| name == "sslrootcert")
+        && !matches!(
+            options.get_ssl_mode(),
+            PgSslMode::VerifyCa | PgSslMode::VerifyFull
+        )
+    {
+        return Err("sslrootcert needs sslmode=verify-full or verify-ca".into());
     }
     if let Some((name, value)) = REQUIRED.iter().find(|(name, _)| url_sets(&options, name)) {
         return Err(format!("remove {name}: it is always {value}").into());

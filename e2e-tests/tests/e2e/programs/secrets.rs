@@ -142,3 +142,17 @@ async fn no_kind_of_nats_login_is_logged() {
         assert_absent(&seed, &program.log());
     }
 }
+
+#[tokio::test]
+async fn a_database_url_that_is_refused_is_not_logged() {
+    for url in [
+        format!("postgres://shop@localhost/shop?sslpassword={MARKER}"),
+        // The password has an unescaped `?`, so its rest looks like a parameter.
+        format!("postgres://shop:12?{MARKER}@localhost/shop"),
+    ] {
+        let settings = [("RUST_LOG", "trace"), ("DATABASE_URL", &url)];
+        let service = Service::start("order-service", &settings).await.unwrap();
+        await_log(&service, "order-service: DATABASE_URL: ").await;
+        assert_absent(MARKER, &service.log());
+    }
+}
