@@ -54,6 +54,8 @@ pub enum Reply {
     Rejected(&'static str),
     /// Does nothing, and responds with this status. It replays 400, 402 and 422.
     Status(u16),
+    /// Does nothing, because a proxy in front of the gateway responds with this status and body.
+    FromProxy(u16, &'static str),
     /// Does nothing, and responds with 429 and a wait of this many seconds.
     RetryAfter(u32),
 }
@@ -329,6 +331,10 @@ impl Server {
             Reply::Status(code) => {
                 self.books().keys.remove(&call.key);
                 status(code).into_response()
+            }
+            Reply::FromProxy(code, body) => {
+                self.books().keys.remove(&call.key);
+                (status(code), body).into_response()
             }
             Reply::RetryAfter(seconds) => {
                 self.books().keys.remove(&call.key);

@@ -170,9 +170,16 @@ fn check_rejection(
     ) {
         return Ok(());
     }
+    // The gateway speaks JSON. Any other body, such as an HTML page, comes from a proxy on the way,
+    // and says nothing about the order.
+    let Ok(body) = serde_json::from_slice::<Value>(&response.body) else {
+        return Err(GatewayError::in_doubt(format!(
+            "{} with a body that is not JSON",
+            response.status
+        )));
+    };
     // The protocol puts the reason in `reason`. But an adapter may pass its provider's error on
     // unchanged, so the other usual places are tried too.
-    let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
     let places = [
         "/reason",
         "/error/code",

@@ -303,6 +303,22 @@ async fn a_rejected_charge_declines_its_order() {
     assert_eq!(dead_letters(&pair).await, 0);
 }
 
+#[tokio::test]
+async fn the_error_page_of_a_proxy_declines_no_order() {
+    let gateway = MockGateway::start(|call| match (call.attempt, call.amount()) {
+        (1, 1) => Reply::FromProxy(400, ""),
+        (1, status) => Reply::FromProxy(status as u16, "<html><h1>Bad Request</h1></html>"),
+        _ => Reply::Done,
+    })
+    .await;
+    let pair = pair(gateway.url()).start().await;
+
+    let orders = place_all(&pair, [1, 400, 402, 422]).await;
+
+    await_statuses(&pair, &orders, "paid").await;
+    assert_eq!(gateway.effects().len(), orders.len());
+}
+
 /// A call inside a transaction would hold its locks and its connection for as long as the gateway
 /// likes.
 #[tokio::test]
