@@ -4,12 +4,14 @@
 //! scheduled check. The new status always comes from the look-up, so a webhook that is lost, repeated
 //! or out of order does no harm.
 
-use std::sync::Arc;
+use std::num::NonZeroU32;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use axum::extract::{Extension, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
+use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
 use outbox_core::{EventContext, Outbox, timeouts};
 use service_kit::AppState;
 use service_kit::http::{Problem, RawBody, run_detached};
@@ -35,6 +37,7 @@ async fn receive(
 ) -> Result<StatusCode, Problem> {
     let webhook = gateway
         .verify_webhook(&headers, &body)
+        .inspect_err(log_refusal)
         .map_err(|error| match error {
             WebhookError::NotConfigured => Problem::not_found(error.to_string()),
             WebhookError::InvalidSignature | WebhookError::Expired => {
@@ -45,6 +48,24 @@ async fn receive(
         run_detached(&state.tasks, check_now(state.outbox, context, webhook)).await?;
     }
     Ok(StatusCode::OK)
+}
+
+/// Warns of a refused webhook, because with a wrong secret you would otherwise lose every webhook
+/// without a sign. But anybody can send a bad webhook. So each cause gets at most one line a minute,
+/// the line quotes nothing of the request, and the health status does not change.
+fn log_refusal(error: &WebhookError) {
+    static LIMIT: LazyLock<DefaultKeyedRateLimiter<&str>> =
+        LazyLock::new(|| RateLimiter::keyed(Quota::per_minute(NonZeroU32::MIN)));
+
+    let advice = match error {
+        WebhookError::NotConfigured | WebhookError::InvalidSignature => {
+            "check GATEWAY_WEBHOOK_SECRET"
+        }
+        WebhookError::Expired => "check this machine's clock",
+    };
+    if LIMIT.check_key(&advice).is_ok() {
+        tracing::warn!(%error, "refused a webhook; if your payment provider has sent it, {advice}");
+    }
 }
 
 /// Schedules a `CheckPayment` that is due at once. If the payment has a later check scheduled, the

@@ -138,6 +138,41 @@ async fn a_webhook_needs_a_valid_and_recent_signature() {
 }
 
 #[tokio::test]
+async fn refused_webhooks_cause_one_warning_and_leave_the_service_healthy() {
+    let stripe = FakeStripe::start(ordinary).await;
+    let pair = pair(&stripe)
+        .payment_setting("RUST_LOG", "warn")
+        .start()
+        .await;
+    let service = &pair.payments[0];
+
+    for _ in 0..70 {
+        let sent = send_webhook(service, "charge.refunded", Uuid::nil(), "whsec_other", 0);
+        assert_eq!(sent.await.unwrap(), 400);
+    }
+
+    let health = http_client()
+        .get(service.admin_url("/health/status"))
+        .send()
+        .await
+        .unwrap();
+    assert_eq!(health.status(), 200);
+    assert!(
+        !health
+            .text()
+            .await
+            .unwrap()
+            .to_lowercase()
+            .contains("webhook")
+    );
+    // The log is complete only when the process has ended.
+    service.terminate(WAIT_TIMEOUT).await.unwrap();
+    let log = service.log();
+    assert_eq!(log.matches("GATEWAY_WEBHOOK_SECRET").count(), 1, "{log}");
+    assert!(!log.contains(WEBHOOK_SECRET), "{log}");
+}
+
+#[tokio::test]
 async fn the_webhooks_that_confirm_a_final_payment_cost_no_look_up() {
     const DECLINED: i64 = 113;
     let stripe = FakeStripe::start(|call| match (call.step, call.amount) {
