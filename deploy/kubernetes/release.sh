@@ -30,14 +30,50 @@ case $manifests in
     ;;
 esac
 namespace=$(printf '%s\n' "$manifests" | sed -n 's/^  namespace: //p' | head -n 1)
+apps=$(printf '%s\n' "$manifests" | sed -n 's/^    app: //p' | sort -u | paste -s -d , -)
 
 kube() { kubectl ${namespace:+--namespace "$namespace"} "$@"; }
 
 # Applies the objects whose label `release-step` fits, and prints their names.
 apply() { printf '%s\n' "$manifests" | kube apply --filename - --selector "$1" --output name; }
 
+# Prints what Kubernetes and the program itself say about one pod.
+explain_pod() {
+  echo "pod/$1 is not ready:"
+  {
+    kube get pod "$1" --output 'jsonpath={range .status..waiting}{.reason} {.message}{"\n"}{end}'
+    kube get events --field-selector "type=Warning,involvedObject.name=$1" --no-headers --output custom-columns=:message
+    kube logs "$1" --tail 3 --request-timeout 5s
+  } 2>/dev/null | sed 's/^/    /'
+}
+
+# Explains each pod that the release may be waiting for. A pod that is shutting down is unready too, and is left out.
+explain_wait() {
+  kube get pods --selector "${apps:+app in ($apps),}part in (migration,service,relay,tools)" \
+    --field-selector status.phase!=Succeeded,status.phase!=Failed --no-headers \
+    --output 'custom-columns=:metadata.name,:status.conditions[?(@.type=="Ready")].status,:metadata.deletionTimestamp' |
+    while read -r pod is_ready deleted_at; do
+      if [ "$is_ready" != True ] && [ "$deleted_at" = '<none>' ]; then
+        explain_pod "$pod"
+      fi
+    done
+  # If a quota or a policy refuses a pod, there is no pod to ask.
+  kube get events --field-selector reason=FailedCreate --ignore-not-found
+  echo "still waiting; if this goes on, see docs/runbook.md#a-release-does-not-finish"
+}
+
+# Waits for a second. Kubernetes gives up on a broken release only after 10 or 30 minutes, and names no cause even then,
+# so every 30 seconds this function also says what the release waits for. A failure to explain must not end the release.
+pause() {
+  sleep 1
+  if [ $(($(date +%s) - explained_at)) -ge 30 ]; then
+    explain_wait >&2 || true
+    explained_at=$(date +%s)
+  fi
+}
+
 wait_for_job() {
-  echo "waiting for $1; if its pod does not start, see: kubectl ${namespace:+--namespace $namespace }get events"
+  echo "waiting for $1"
   # This ends, because the Job has a deadline.
   while :; do
     conditions=$(kube get "$1" --output 'jsonpath={.status.conditions[?(@.status=="True")].type}')
@@ -49,8 +85,21 @@ wait_for_job() {
         exit 1
         ;;
     esac
-    sleep 1
+    pause
   done
+}
+
+wait_for_rollout() {
+  echo "waiting for $1"
+  # This ends, because kubectl fails when the Deployment has passed its progress deadline.
+  while :; do
+    status=$(kube rollout status "$1" --watch=false)
+    case $status in
+      *"successfully rolled out"*) break ;;
+    esac
+    pause
+  done
+  echo "$status"
 }
 
 # A pod whose secret is missing would wait without a word.
@@ -58,6 +107,7 @@ for secret in $(printf '%s\n' "$manifests" | sed -n 's/^          secretName: //
   kube get secret "$secret" >/dev/null
 done
 
+explained_at=$(date +%s)
 apply release-step=prepare
 jobs=$(apply release-step=migrate)
 for job in $jobs; do
@@ -67,6 +117,6 @@ done
 objects=$(apply '!release-step')
 for object in $objects; do
   case $object in
-    deployment.apps/*) kube rollout status "$object" ;;
+    deployment.apps/*) wait_for_rollout "$object" ;;
   esac
 done

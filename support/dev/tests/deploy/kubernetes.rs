@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::process::Output;
+use std::process::{Output, Stdio};
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
@@ -13,6 +13,7 @@ use test_support::{
     Kubernetes, Nats, TEMPLATE, await_rows, private_folder, program, service_folder, wait_until,
     workspace,
 };
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
 use super::WAIT_TIMEOUT;
@@ -20,6 +21,9 @@ use super::roles::Database;
 
 const QUOTA: &str =
     "--hard=pods=30,requests.cpu=4,requests.memory=4Gi,limits.cpu=16,limits.memory=16Gi";
+
+/// A pod with this image never starts.
+const MISSING_IMAGE: &str = "shop:never-pushed";
 
 struct Cluster(Kubernetes);
 
@@ -62,13 +66,23 @@ impl Cluster {
         self.0.kubectl(&create).await.map(drop)
     }
 
+    fn release_script(&self, folder: &Path, image: &str) -> Command {
+        let path = workspace().join("deploy/kubernetes/release.sh");
+        let mut script = Command::from(self.0.command(path));
+        script.arg(folder).arg(image).kill_on_drop(true);
+        script
+    }
+
     /// Runs release.sh, and plays the kubelet meanwhile.
     async fn release(&self, folder: &Path, image: &str) -> anyhow::Result<Output> {
-        let mut script = Command::from(
-            self.0
-                .command(workspace().join("deploy/kubernetes/release.sh")),
-        );
-        let script = script.arg(folder).arg(image).kill_on_drop(true).output();
+        self.with_kubelet(self.release_script(folder, image).output())
+            .await
+    }
+
+    async fn with_kubelet<T>(
+        &self,
+        script: impl Future<Output = std::io::Result<T>>,
+    ) -> anyhow::Result<T> {
         let kubelet = wait_until(6 * WAIT_TIMEOUT, "the release ends", async || {
             self.start_pods().await?;
             anyhow::bail!(
@@ -89,7 +103,11 @@ impl Cluster {
             .list("pods --field-selector=status.phase=Pending")
             .await?
         {
-            let status = if pod["spec"]["restartPolicy"] == "Never" {
+            let container = &pod["spec"]["containers"][0];
+            let status = if pod["spec"].to_string().contains(MISSING_IMAGE) {
+                let waiting = json!({"reason": "ImagePullBackOff", "message": MISSING_IMAGE});
+                json!({"containerStatuses": [{"name": container["name"], "state": {"waiting": waiting}}]})
+            } else if pod["spec"]["restartPolicy"] == "Never" {
                 self.run_to_completion(&pod).await?
             } else {
                 json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]})
@@ -303,6 +321,40 @@ async fn a_second_release_rolls_out_only_after_its_own_migration() -> anyhow::Re
 
     assert_audit_runs(&cluster, &admin).await?;
     assert_production_overlay_is_accepted(&cluster).await
+}
+
+#[tokio::test]
+#[ignore = "needs Kubernetes"]
+async fn a_release_says_why_its_pod_waits() -> anyhow::Result<()> {
+    let cluster = Cluster::start().await?;
+    cluster.set_urls(&json!({"migrate": "unused"})).await?;
+    let folder = workspace()
+        .join(service_folder(TEMPLATE))
+        .join("deploy/kubernetes");
+    let mut script = cluster.release_script(&folder, MISSING_IMAGE);
+    let mut script = script
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()?;
+    let mut lines = BufReader::new(script.stderr.take().context("it is piped")?).lines();
+    let cause = format!("ImagePullBackOff {MISSING_IMAGE}");
+
+    let mut printed = String::new();
+    let read = async {
+        while !printed.contains(&cause)
+            && let Some(line) = lines.next_line().await?
+        {
+            printed += &line;
+        }
+        Ok(())
+    };
+    cluster.with_kubelet(read).await?;
+
+    ensure!(
+        printed.contains("pod/template-migration") && printed.contains(&cause),
+        printed
+    );
+    Ok(())
 }
 
 /// Starts the hourly audit by hand, as the runbook does.
