@@ -10,8 +10,9 @@ spec:
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
-      # Three attempts span half a minute, so a short restart of a server pages nobody. A loss fails all three.
-      backoffLimit: 2
+      # Kubernetes waits 10, 20, 40 and 80 seconds between these five attempts, so a server that is away for two minutes
+      # does not fail the Job. A loss fails all five.
+      backoffLimit: 4
       activeDeadlineSeconds: 1800
       template:
         metadata: { labels: { part: outbox-audit, network: restricted } }

@@ -8,7 +8,8 @@ spec:
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
-      backoffLimit: 1
+      # Five attempts outlast two minutes without the database or the gateway. A failed Job would page until the next night.
+      backoffLimit: 4
       activeDeadlineSeconds: 7200
       template:
         metadata: { labels: { part: audit, network: restricted } }
