@@ -168,10 +168,11 @@ groups:
 
       # The audits are CronJobs, so these rules need kube-state-metrics. Without it, they have no series and stay silent.
       # A CronJob that has never succeeded counts from its creation, so that a fresh install has time for its first run.
+      # Without last_over_time, one failed scrape of kube-state-metrics would end the alerts below.
       - record: cronjob:last_success_timestamp_seconds:max
         expr: |
-          max by (namespace, cronjob) (kube_cronjob_status_last_successful_time{cronjob=~".+-audit"})
-          or max by (namespace, cronjob) (kube_cronjob_created{cronjob=~".+-audit"})
+          max by (namespace, cronjob) (last_over_time(kube_cronjob_status_last_successful_time{cronjob=~".+-audit"}[10m]))
+          or max by (namespace, cronjob) (last_over_time(kube_cronjob_created{cronjob=~".+-audit"}[10m]))
 
       # A run has failed if it was due after the last success, and is no longer active.
       - record: cronjob:failed_run_timestamp_seconds:max
@@ -179,12 +180,14 @@ groups:
           max by (namespace, cronjob) (kube_cronjob_status_last_schedule_time) > cronjob:last_success_timestamp_seconds:max
           unless max by (namespace, cronjob) (kube_cronjob_status_active) > 0
 
-      # The second condition finds an audit that does not run at all, and keeps the alert on while the next run is
-      # active. Its 90 minutes are the hour between two runs, and the 30 minutes that a run may take.
+      # The first condition remembers a failed run until a later one succeeds, so the alert stays on while the next run
+      # is active. The second finds an audit that does not run at all. Its 90 minutes are the hour between two runs, and
+      # the 30 minutes that a run may take.
       - alert: OutboxAuditFailing
         expr: |
           label_replace(
-            cronjob:failed_run_timestamp_seconds:max{cronjob=~".+-outbox-audit"}
+            max_over_time(cronjob:failed_run_timestamp_seconds:max{cronjob=~".+-outbox-audit"}[3h])
+              > cronjob:last_success_timestamp_seconds:max
             or time() - cronjob:last_success_timestamp_seconds:max{cronjob=~".+-outbox-audit"} > 90 * 60,
             "service", "$1-service", "cronjob", "(.+)-outbox-audit"
           )
@@ -294,7 +297,8 @@ groups:
       # Like OutboxAuditFailing. The 26 hours are the day between two runs, and the two hours that a run may take.
       - alert: PaymentAuditFailing
         expr: |
-          cronjob:failed_run_timestamp_seconds:max{cronjob="payment-audit"}
+          max_over_time(cronjob:failed_run_timestamp_seconds:max{cronjob="payment-audit"}[3h])
+            > cronjob:last_success_timestamp_seconds:max
           or time() - cronjob:last_success_timestamp_seconds:max{cronjob="payment-audit"} > 26 * 3600
         for: 2m
         labels: { severity: critical, service: payment-service }

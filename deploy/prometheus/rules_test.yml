@@ -720,6 +720,44 @@ tests:
               runbook_url: docs/runbook.md#paymentauditfailing
       - { alertname: OutboxAuditFailing, eval_time: 65m, exp_alerts: [] }
 
+  # The run at 10m fails, and the scrape at 30m fails. The run at 70m fails too, and a run by hand succeeds at 85m.
+  - name: after a fresh install, a failed audit fires through a failed scrape and through the next run, until a run succeeds
+    interval: 1m
+    input_series:
+      - { series: 'kube_cronjob_created{namespace="shop", cronjob="a-outbox-audit"}', values: 0x29 stale 0x59 }
+      - { series: 'kube_cronjob_status_last_schedule_time{namespace="shop", cronjob="a-outbox-audit"}', values: _x10 600x19 stale 600x38 4200x20 }
+      - { series: 'kube_cronjob_status_active{namespace="shop", cronjob="a-outbox-audit"}', values: 0x9 1x4 0x14 stale 0x38 1x4 0x7 1x1 0x5 }
+      - { series: 'kube_cronjob_status_last_successful_time{namespace="shop", cronjob="a-outbox-audit"}', values: _x85 5100x5 }
+      - { series: 'kube_cronjob_created{namespace="shop", cronjob="payment-audit"}', values: 0x29 stale 0x59 }
+      - { series: 'kube_cronjob_status_last_schedule_time{namespace="shop", cronjob="payment-audit"}', values: _x10 600x19 stale 600x38 4200x20 }
+      - { series: 'kube_cronjob_status_active{namespace="shop", cronjob="payment-audit"}', values: 0x9 1x4 0x14 stale 0x38 1x4 0x7 1x1 0x5 }
+      - { series: 'kube_cronjob_status_last_successful_time{namespace="shop", cronjob="payment-audit"}', values: _x85 5100x5 }
+    alert_rule_test:
+      - { alertname: OutboxAuditFailing, eval_time: 14m, exp_alerts: [] }
+      - alertname: OutboxAuditFailing
+        eval_time: 18m
+        exp_alerts: &outbox_audit
+          - exp_labels: { namespace: shop, cronjob: a-outbox-audit, service: a-service, severity: critical }
+            exp_annotations:
+              summary: "a-service: the scheduled audit has found lost events, has failed, or does not run"
+              runbook_url: docs/runbook.md#outboxauditfailing
+      - { alertname: OutboxAuditFailing, eval_time: 31m, exp_alerts: *outbox_audit }
+      - { alertname: OutboxAuditFailing, eval_time: 73m, exp_alerts: *outbox_audit }
+      - { alertname: OutboxAuditFailing, eval_time: 84m, exp_alerts: *outbox_audit }
+      - { alertname: OutboxAuditFailing, eval_time: 86m, exp_alerts: [] }
+      - { alertname: PaymentAuditFailing, eval_time: 14m, exp_alerts: [] }
+      - alertname: PaymentAuditFailing
+        eval_time: 18m
+        exp_alerts: &payment_audit
+          - exp_labels: { namespace: shop, cronjob: payment-audit, service: payment-service, severity: critical }
+            exp_annotations:
+              summary: "payment-service: the nightly audit has found charges that differ from their payments, has failed, or does not run"
+              runbook_url: docs/runbook.md#paymentauditfailing
+      - { alertname: PaymentAuditFailing, eval_time: 31m, exp_alerts: *payment_audit }
+      - { alertname: PaymentAuditFailing, eval_time: 73m, exp_alerts: *payment_audit }
+      - { alertname: PaymentAuditFailing, eval_time: 84m, exp_alerts: *payment_audit }
+      - { alertname: PaymentAuditFailing, eval_time: 86m, exp_alerts: [] }
+
   - name: no audit fires where there is no Kubernetes
     interval: 1m
     input_series:
