@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use async_nats::jetstream::stream::{Config, Stream};
 use outbox_core::config::RetentionConfig;
+use outbox_core::db::write_source;
 use outbox_core::internal::Retention;
 use outbox_core::{
-    Handler, HandlerError, Handlers, Outbox, Received, Runtime, RuntimeConfig, Start, Subscription,
-    Transaction,
+    Handler, HandlerError, Handlers, Outbox, Received, Runtime, RuntimeConfig, Start, StreamSpec,
+    Subscription, Transaction,
 };
 use serde_json::{Value, json};
 use sqlx::PgPool;
@@ -485,6 +486,29 @@ async fn the_audit_fails_without_a_database_that_it_needs() {
             assert_eq!(skipping.run(&AUDIT).await.code, 0);
         }
     }
+}
+
+#[tokio::test]
+async fn the_audit_says_to_delete_the_durable_of_a_removed_subscription() {
+    let fixture = Fixture::under_way().await;
+    let producer = fixture.producer.with_peer(&fixture.consumer.url());
+    // The consumer's service goes on, as one that only publishes.
+    let (other, _) = published_outbox(0).await;
+    let own_stream = StreamSpec {
+        source: "/ledger".into(),
+        ..other.name.clone()
+    };
+    write_source(&fixture.inbox, &own_stream).await.unwrap();
+    run(&fixture.inbox, "DELETE FROM inbox_subscriptions").await;
+
+    let output = producer.run(&AUDIT).await;
+
+    assert!(
+        output.code == 1 && output.out.contains("delete its durable consumer"),
+        "{output:?}"
+    );
+    fixture.stream.delete_consumer("ledger").await.unwrap();
+    assert_eq!(producer.run(&AUDIT).await.code, 0);
 }
 
 #[tokio::test]

@@ -177,10 +177,14 @@ async fn name_other_consumers(
         if compared.any(|it| it.stream == stream && it.subscription == durable) {
             continue;
         }
-        let line =
-            format!("{durable} consumes {stream} and is not compared: its database is not given");
+        let line = format!(
+            "{durable} consumes {stream} and is not compared: no given database has that subscription"
+        );
         if audit.subscriptions.is_empty() {
-            audit.missing_databases.push(line);
+            audit.missing_databases.push(format!(
+                "{line}. Give the audit the database of that service. But if you have removed the \
+                 subscription for good, delete its durable consumer at the broker."
+            ));
         } else {
             audit.notes.push(line);
         }
