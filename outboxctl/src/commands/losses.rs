@@ -18,6 +18,8 @@ struct Json<'a> {
 struct Repair<'a> {
     service: &'a str,
     command: String,
+    #[serde(rename = "dry_run")]
+    is_dry_run: bool,
 }
 
 pub fn output(audit: &LossAudit) -> Output {
@@ -41,7 +43,18 @@ pub fn output(audit: &LossAudit) -> Output {
         output.line("");
     }
     audit.notes.iter().for_each(|note| output.warning(note));
-    for Repair { service, command } in &repairs {
+    for Repair {
+        service,
+        command,
+        is_dry_run,
+    } in &repairs
+    {
+        if *is_dry_run {
+            output.line(
+                "The next command is a dry run, because it also selects the other events of that time. \
+                 Check their number, and then add --yes.",
+            );
+        }
         output.line(format!(
             "To repair the loss, run this with the database of {service}:"
         ));
@@ -84,17 +97,20 @@ fn list(output: &mut Output, loss: &Loss) {
 }
 
 /// Selects a few events by their ids, and many by their time. The replay then sends the other events
-/// of that time too, which the inboxes drop as duplicates.
+/// of that time too, which the inboxes drop as duplicates. Those could be millions, so that command
+/// is a dry run.
 fn repair(compared: &SubscriptionAudit) -> Option<Repair<'_>> {
     let loss = compared.loss.as_ref()?;
-    let selection = if loss.events == loss.listed.len() {
-        let ids = loss.listed.iter().map(|event| event.event_id.to_string());
-        Vec::from_iter(ids).join(" ")
-    } else {
+    let is_dry_run = loss.events > loss.listed.len();
+    let arguments = if is_dry_run {
         format!("--since {} --until {}", loss.since, loss.until)
+    } else {
+        let ids = loss.listed.iter().map(|event| event.event_id.to_string());
+        format!("{} --yes", Vec::from_iter(ids).join(" "))
     };
     Some(Repair {
         service: &compared.producer,
-        command: format!("outboxctl replay {selection} --yes"),
+        command: format!("outboxctl replay {arguments}"),
+        is_dry_run,
     })
 }

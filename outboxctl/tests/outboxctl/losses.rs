@@ -226,6 +226,8 @@ async fn many_events_that_were_lost_days_ago_are_repaired_by_their_time() {
 
     assert!(command.contains("--since"), "{command}");
     fixture.repair(&command).await;
+    fixture.assert_loss(80).await; // that was a dry run
+    fixture.repair(&format!("{command} --yes")).await;
     fixture
         .assert_no_loss(json!({"processed": 1, "in_stream": 80}))
         .await;

@@ -160,10 +160,12 @@ impl Operator {
             &self.payments
         };
 
-        let (code, output) = producer
-            .run(&Vec::from_iter(command.split_whitespace()))
-            .await
-            .unwrap();
+        let mut arguments = Vec::from_iter(command.split_whitespace());
+        if advice.contains("is a dry run") {
+            arguments.push("--yes");
+        }
+
+        let (code, output) = producer.run(&arguments).await.unwrap();
 
         assert_eq!(code, Some(0), "{output}");
         self.orders.ensure_no_loss().await.unwrap();
