@@ -41,7 +41,7 @@ pub use inbox::{InboxEvent, InboxFilter, InboxMessage, InboxTable, inbox_events,
 pub use incidents::{Incident, IncidentReport, LostChanges, incidents, resolve_incidents};
 pub use list::{EventRow, Filter, State, list};
 pub use operator::{DryRun, Operator, TimeBound};
-pub use published::{not_published, published};
+pub use published::{not_in_outbox, not_published, published};
 pub use purge::{purge, purgeable};
 pub use rebuild::{Rebuild, rebuild};
 pub use repair::{Repaired, release, requeue};

@@ -77,6 +77,18 @@ pub async fn not_published(
     Ok(selection.missing(&published))
 }
 
+/// The events that were selected by id and that this outbox does not have at all.
+pub async fn not_in_outbox(
+    operator: &Operator,
+    selection: &Selection,
+) -> Result<Vec<Uuid>, OperatorError> {
+    let stored: Vec<Uuid> = sqlx::query_scalar(STORED_OF)
+        .bind(selection.ids.as_deref().unwrap_or_default())
+        .fetch_all(&operator.db)
+        .await?;
+    Ok(selection.missing(&stored))
+}
+
 pub(crate) async fn count_published(
     operator: &Operator,
     selection: &Selection,
@@ -187,3 +199,5 @@ SELECT event.event_id, event.aggregate_type, event.aggregate_id, event.aggregate
 ORDER BY event.aggregate_type, event.aggregate_id, event.aggregate_sequence
 LIMIT $10"
 );
+
+const STORED_OF: &str = "SELECT event_id FROM outbox_events WHERE event_id = ANY ($1)";

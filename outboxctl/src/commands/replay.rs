@@ -30,6 +30,7 @@ impl ReplayArgs {
     pub async fn run(self, operator: &Operator, broker: &Broker) -> Result<Output, OperatorError> {
         let selection = self.selector.resolve(operator).await?;
         let refused = admin::not_published(operator, &selection).await?;
+        let unknown = admin::not_in_outbox(operator, &selection).await?;
         let mut output;
         if self.confirm.dry_run() == DryRun::Yes {
             let impact = admin::published(operator, &selection, self.after).await?;
@@ -73,7 +74,13 @@ impl ReplayArgs {
             }
         }
         for id in refused {
-            output.problem(format!("{id} is not published"));
+            if unknown.contains(&id) {
+                output.problem(format!(
+                    "this outbox does not have {id}: is this the database of its producer?"
+                ));
+            } else {
+                output.problem(format!("{id} is not published"));
+            }
         }
         Ok(output)
     }

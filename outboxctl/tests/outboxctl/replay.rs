@@ -57,7 +57,15 @@ async fn a_replay_keeps_its_rate_and_the_order_of_each_aggregate() {
         .await;
     assert_eq!(refused.code, 1, "{refused:?}");
     assert!(
-        refused.out.contains("published 1 event again") && refused.out.contains("not published"),
+        refused.out.contains("published 1 event again")
+            && refused.out.contains("this outbox does not have"),
+        "{refused:?}"
+    );
+
+    let waiting = outbox.append(Uuid::now_v7(), 1).await;
+    let refused = ctl.run(&["replay", &waiting.to_string(), "--yes"]).await;
+    assert!(
+        refused.code == 1 && refused.out.contains("is not published"),
         "{refused:?}"
     );
 }
