@@ -52,13 +52,15 @@ pub struct Resolved {
 }
 
 /// Retries or discards the selected events. If an error ends the command halfway, the aggregates
-/// that it has already resolved stay resolved.
+/// that it has already resolved stay resolved. After each aggregate, `progress` is called with the
+/// number of events that it has worked through so far, and the total.
 pub async fn resolve(
     operator: &Operator,
     inbox_table: InboxTable,
     resolution: Resolution,
     filter: &InboxFilter,
     dry_run: DryRun,
+    mut progress: impl FnMut(usize, usize),
 ) -> Result<Resolved, OperatorError> {
     let messages = inbox_messages(operator, inbox_table, filter).await?;
     let ids: Vec<Uuid> = messages
@@ -80,6 +82,8 @@ pub async fn resolve(
         unknown: filter.selection.missing(&ids),
         ..Resolved::default()
     };
+    let total = messages.len();
+    let mut done = 0;
     for messages in messages.chunk_by(|a, b| aggregate_of(&a.event) == aggregate_of(&b.event)) {
         let mut tx = operator.db.begin().await?;
         let mut rows = Vec::new();
@@ -130,6 +134,8 @@ pub async fn resolve(
             tx.commit().await?;
         }
         result.skipped.extend(skipped);
+        done += messages.len();
+        progress(done, total);
     }
     if dry_run == DryRun::Yes {
         result.waiting = waiting_behind(operator, &result.resolved).await?;

@@ -10,6 +10,7 @@ use serde_json::json;
 use uuid::Uuid;
 
 use super::args::{Confirm, Selector, parse_id};
+use super::progress::Progress;
 use crate::format::{age, counted};
 use crate::output::{Output, Row, optional};
 
@@ -156,12 +157,14 @@ async fn resolve(
     args: ResolveArgs,
 ) -> Result<Output, OperatorError> {
     let filter = args.filter.resolve(operator, None).await?;
+    let mut progress = Progress::new("worked through");
     let result = admin::resolve(
         operator,
         inbox_table,
         resolution,
         &filter,
         args.confirm.dry_run(),
+        |done, total| progress.show(done as i64, Some(total as i64)),
     )
     .await?;
     let mut output = Output::change(&result.command, args.confirm.dry_run(), &result);

@@ -88,6 +88,7 @@ impl Repair {
                 resolution,
                 &filter.resolve(operator).await?,
                 dry_run,
+                |_, _| {},
             )
             .await?
             .into())

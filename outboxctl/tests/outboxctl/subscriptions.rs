@@ -3,7 +3,7 @@
 use async_nats::jetstream::consumer::pull;
 use serde_json::json;
 use test_support::browser::Browser;
-use test_support::outboxctl::{Ctl, published_outbox};
+use test_support::outboxctl::{Ctl, published_outbox, run_at_a_terminal};
 use test_support::rows::run;
 use test_support::things::{TestOutbox, drain, messages};
 use test_support::ui_server::{TOKEN, UiServer, WITH_CHANGES};
@@ -311,4 +311,16 @@ async fn status_shows_an_unfinished_rebuild_and_an_overdue_timeout() {
         "1 dead letter in email",
     ];
     assert_contains(&ctl.run(&["status"]).await.out, &expected);
+}
+
+#[tokio::test]
+async fn a_retry_shows_its_progress() {
+    let (_outbox, ctl, _) = two_subscriptions().await;
+
+    let shown = run_at_a_terminal(&ctl, &["dead-letters", "retry", "--all", "--yes"]).await;
+
+    assert!(
+        shown.contains("\rworked through 1 of 2\rworked through 2 of 2"),
+        "{shown}"
+    );
 }

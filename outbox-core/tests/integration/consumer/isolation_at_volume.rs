@@ -306,6 +306,7 @@ impl Scenario {
             Resolution::Retry,
             &all,
             DryRun::No,
+            |_, _| {},
         )
         .await
         .unwrap();

@@ -92,6 +92,7 @@ async fn only_a_committed_and_due_timeout_takes_effect_and_a_failing_one_holds_b
         admin::Resolution::Discard,
         &filter,
         admin::DryRun::No,
+        |_, _| {},
     )
     .await
     .unwrap();
