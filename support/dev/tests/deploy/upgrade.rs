@@ -2,17 +2,23 @@
 
 use sqlx::migrate::{Migration, MigrationType, Migrator};
 use sqlx::{PgPool, SqlSafeStr};
-use test_support::{Nats, Service, TEMPLATE, await_rows, eventually, new_database};
+use test_support::{Nats, Service, TEMPLATE, await_rows, eventually, new_database, workspace};
 use uuid::Uuid;
 
 use super::{WAIT_TIMEOUT, publish_sample_taken};
 
-/// The first bytes of the checksums of the released migrations, which must never change.
+/// The first bytes of the checksums of outbox-core's released migrations, which must never change.
 const RELEASED: [&str; 13] = [
     "6c7ac72d", "a9cbd680", "a88a2971", "73598821", "3705db01", // 0.1.0
     "500d35f3", "e8cc934f", "a5fa3eca", "353d704d", "d75aca18", // 0.2.0
     "01bfe9a8", "02e31786", // 0.3.0
     "7f114c67", // 0.4.0
+];
+
+/// The same for the two services.
+const RELEASED_ORDERS: [&str; 3] = ["f947222b", "20bf7114", "4d7485ca"];
+const RELEASED_PAYMENTS: [&str; 6] = [
+    "86b5eec4", "c6389610", "46878752", "2978736c", "eb3f40f6", "c1e3d617",
 ];
 
 /// How many migrations the first release had. Every later migration may only add to the schema.
@@ -113,21 +119,36 @@ async fn an_upgrade_publishes_what_was_in_flight_and_repeats_no_effect() -> anyh
     Ok(())
 }
 
+#[tokio::test]
+async fn a_released_migration_never_changes() -> anyhow::Result<()> {
+    for (folder, released) in [
+        ("outbox-core/migrations", &RELEASED[..]),
+        ("migrations/order-service", &RELEASED_ORDERS),
+        ("migrations/payment-service", &RELEASED_PAYMENTS),
+    ] {
+        let migrations = Migrator::new(workspace().join(folder)).await?;
+        let checksums: Vec<String> = migrations
+            .iter()
+            .take(released.len())
+            .map(short_checksum)
+            .collect();
+        assert_eq!(
+            checksums, released,
+            "add a migration to {folder} instead of changing or removing one"
+        );
+    }
+    Ok(())
+}
+
+fn short_checksum(migration: &Migration) -> String {
+    let bytes = migration.checksum[..4].iter();
+    bytes.map(|byte| format!("{byte:02x}")).collect()
+}
+
 #[test]
 fn migrations_after_the_baseline_only_add() {
     for (index, migration) in outbox_core::db::migrations().iter().enumerate() {
-        let checksum: String = migration.checksum[..4]
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect();
         let sql = migration.sql.as_str().to_uppercase();
-        if let Some(expected) = RELEASED.get(index) {
-            let name = &migration.description;
-            assert_eq!(
-                checksum, *expected,
-                "add a migration instead of changing {name}"
-            );
-        }
         let removes = ["DROP TABLE", "DROP COLUMN", "RENAME"]
             .iter()
             .any(|word| sql.contains(word));
