@@ -132,7 +132,7 @@ async fn place_batch(
                 .collect());
         }
     };
-    outbox_core::crash_point!("order.after_update");
+    outbox_core::crash_point!("order.after_insert");
     let mut results = Vec::new();
     for request in requests {
         let Some(created_at) = inserted.get(&request.id) else {

@@ -55,7 +55,7 @@ pub(crate) async fn insert(tx: &mut PgConnection, id: Uuid, new: &NewOrder) -> s
     )
     .fetch_one(tx)
     .await?;
-    outbox_core::crash_point!("order.after_update");
+    outbox_core::crash_point!("order.after_insert");
     Ok(Order::new(id, new, created_at))
 }
 

@@ -12,7 +12,7 @@
 //! reaches. From that file, a test learns where it can crash the process.
 
 /// Marks a place in your code at which a test may crash the process, as in
-/// `crash_point!("order.after_update")`. The name must not contain a colon.
+/// `crash_point!("order.after_insert")`. The name must not contain a colon.
 ///
 /// The test harness finds each crash point that a scenario passes, and runs the scenario again with
 /// a crash just there. Without the feature `crash-points`, the macro expands to nothing.
@@ -25,7 +25,7 @@ macro_rules! crash_point {
 }
 
 /// Marks a place in your code at which a test may crash the process, as in
-/// `crash_point!("order.after_update")`. The name must not contain a colon.
+/// `crash_point!("order.after_insert")`. The name must not contain a colon.
 ///
 /// The test harness finds each crash point that a scenario passes, and runs the scenario again with
 /// a crash just there. Without the feature `crash-points`, the macro expands to nothing.

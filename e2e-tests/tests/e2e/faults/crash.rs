@@ -231,7 +231,7 @@ macro_rules! crashes {
 
 crashes! {
     a_change_without_its_event_is_rolled_back:
-        OrderService at "order.after_update", again Anything;
+        OrderService at "order.after_insert", again Anything;
     #[ignore = "long drill"]
     an_uncommitted_change_and_event_are_rolled_back:
         OrderService at "outbox.after_append", again Anything;
