@@ -20,8 +20,8 @@ use outbox_core::{ExternalHandler, HandlerError, Received, Transaction};
 use crate::charge_intent::{self, ChargeIntents, Intent};
 use crate::gateway::{Charge, ChargeRequest, ChargeStatus, GatewayError};
 use crate::orders::OrderCreated;
+use crate::outbox;
 use crate::payment::{EXPIRED, Payment, Report};
-use crate::publish;
 use crate::settlement::Settlement;
 
 /// The handler of `OrderCreated`. The library runs `call` outside any transaction, and then runs
@@ -99,7 +99,7 @@ impl ChargeHandler {
         // A restored backup may lack a payment whose outcome other services know already. The
         // payment must then get the same outcome again.
         if intent.may_have_earlier_call {
-            publish::keep_published_outcome(tx, context, &mut payment).await?;
+            outbox::keep_published_outcome(tx, context, &mut payment).await?;
         }
         self.settlement
             .apply(tx, context, &mut payment, report)

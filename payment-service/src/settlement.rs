@@ -25,7 +25,7 @@ use uuid::Uuid;
 use crate::gateway::{Charge, ChargeQuery, ChargeStatus, Gateway, GatewayError, RefundRequest};
 use crate::payment::{EXPIRED, Payment, Report, Status};
 use crate::store::RefundRecord;
-use crate::{events, publish, store};
+use crate::{events, outbox, store};
 
 /// The timeout that tells the service to look the charge of a payment up again.
 #[derive(Debug, Serialize, Deserialize)]
@@ -159,7 +159,7 @@ impl Settlement {
         report: &Report,
     ) -> Result<(), HandlerError> {
         let mut payment = store::lock(tx, payment_id).await?;
-        publish::keep_published_outcome(tx, context, &mut payment).await?;
+        outbox::keep_published_outcome(tx, context, &mut payment).await?;
         self.apply(tx, context, &mut payment, report).await?;
         if payment.status == Status::Pending {
             store::record_check(tx, payment.id).await?;
@@ -180,7 +180,7 @@ impl Settlement {
         let old_version = payment.version;
         let old_error = payment.refund_error.clone();
         payment.follow(report);
-        publish::append_since(tx, context, payment, old_version)?;
+        outbox::append_since(tx, context, payment, old_version)?;
 
         if let (None, Some(error)) = (old_error, &payment.refund_error) {
             tracing::error!(
