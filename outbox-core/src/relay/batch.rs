@@ -8,8 +8,7 @@
 //! - The publish fails for good, and the event is **failed** until an operator requeues it.
 //! - The relay does not get to the event, and **releases** it for the next claim. For example,
 //!   event 3 of order 42 is released if the publish of event 2 fails.
-//! - The lease expires and another relay takes the event over, so the event is **lost** to this
-//!   batch.
+//! - The lease expires, and the event is **taken over** by another relay.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -62,7 +61,7 @@ pub struct BatchReport {
     /// once.
     pub released: usize,
     /// Events that another relay took over before this relay had recorded their result.
-    pub lost: usize,
+    pub taken_over: usize,
     /// True if the batch published nothing, and the broker reported a fault of its own, such as a
     /// stream that is missing, full or unavailable. A timeout alone does not count as an outage.
     pub outage: bool,
@@ -84,14 +83,14 @@ impl Batch<'_> {
             report = self.publish(shutdown) => report?,
             never = self.keep_lease() => match never {},
         };
-        report.lost = report.claimed
+        report.taken_over = report.claimed
             - report.published
             - report.failed
             - report.rescheduled
             - report.released;
-        if report.lost > 0 {
-            metrics::counter!(metric::LOST_LEASES).increment(report.lost as u64);
-            tracing::warn!(events = report.lost, lease_id = %self.claim.lease_id, "the relay lost its lease; another relay publishes the events");
+        if report.taken_over > 0 {
+            metrics::counter!(metric::LOST_LEASES).increment(report.taken_over as u64);
+            tracing::warn!(events = report.taken_over, lease_id = %self.claim.lease_id, "the relay lost its lease; another relay publishes the events");
         }
         metrics::histogram!(metric::BATCH_SECONDS).record(self.lease.started_at.elapsed());
         Ok(report)

@@ -387,7 +387,7 @@ pub async fn drain(relay: &TestRelay) -> BatchReport {
         total.published += batch.published;
         total.failed += batch.failed;
         total.rescheduled += batch.rescheduled;
-        total.lost += batch.lost;
+        total.taken_over += batch.taken_over;
         if batch.seen == 0 {
             return total;
         }

@@ -74,7 +74,7 @@ async fn a_relay_that_lost_its_lease_changes_nothing() {
             batch.published,
             batch.failed,
             batch.released,
-            batch.lost
+            batch.taken_over
         ),
         (3, 0, 0, 0, 3)
     );
@@ -115,7 +115,7 @@ async fn a_relay_without_its_lease_starts_no_further_publish() {
     let take_over = "UPDATE outbox_deliveries SET lease_id = gen_random_uuid(), lock_until = now() + interval '1 hour'";
     sqlx::query(take_over).execute(&outbox.db).await.unwrap();
     let batch = batch.await.unwrap();
-    assert_eq!((batch.published, batch.lost), (0, EVENTS as usize));
+    assert_eq!((batch.published, batch.taken_over), (0, EVENTS as usize));
     assert!(outbox.messages().await.len() < EVENTS as usize / 2);
 }
 
@@ -154,7 +154,7 @@ async fn a_batch_that_outlives_its_lease_renews_it_and_loses_nothing() {
         "the batch must outlive its lease to prove anything"
     );
     assert_eq!(
-        (batch.published, batch.lost, batch.released),
+        (batch.published, batch.taken_over, batch.released),
         (10_000, 0, 0)
     );
 }
