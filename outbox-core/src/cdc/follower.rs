@@ -22,7 +22,6 @@ use super::sequences::SequenceTracker;
 use super::slot::{SlotStatus, is_standby};
 use super::timeout::with_follower_timeout;
 use crate::crash_point;
-use crate::db::column;
 use crate::relay::Relay;
 use crate::relay::outbox_row::OutboxRow;
 use crate::relay::publish::{AggregateAcks, PUBLISHING};
@@ -197,7 +196,11 @@ impl<'a> WalFollower<'a> {
         let publish = async {
             relay
                 .publisher
-                .publish_all(column(&runs, Vec::as_slice), high_watermark, may_begin)
+                .publish_all(
+                    runs.iter().map(Vec::as_slice).collect::<Vec<_>>(),
+                    high_watermark,
+                    may_begin,
+                )
                 .await
                 .collect::<Vec<_>>()
                 .await

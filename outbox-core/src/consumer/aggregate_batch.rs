@@ -23,7 +23,7 @@ use super::ordering::WaitingLines;
 use super::parked_store;
 use super::step::Outcome;
 use crate::crash_point;
-use crate::db::{column, with_db_timeout};
+use crate::db::with_db_timeout;
 use crate::event::{Envelope, WireMessage};
 use crate::handler::HandlerError;
 use crate::outbox::barrier::Writer;
@@ -163,7 +163,7 @@ impl AggregateBatches {
         let states = inbox::load(
             &mut *tx,
             consumer,
-            &column(&batch, |in_flight| &*in_flight.event),
+            &Vec::from_iter(batch.iter().map(|in_flight| &*in_flight.event)),
         )
         .await?;
         let started_at = Instant::now();
@@ -221,7 +221,7 @@ pub async fn park_followers(
         let states = inbox::load(
             &mut *tx,
             consumer,
-            &column(&waiting, |in_flight| &*in_flight.event),
+            &Vec::from_iter(waiting.iter().map(|in_flight| &*in_flight.event)),
         )
         .await?;
         let started_at = Instant::now();
@@ -248,7 +248,7 @@ async fn record(
     committer: &Committer,
     batch: &[Arc<InFlight>],
 ) -> Result<(), HandlerError> {
-    let batch = column(batch, |in_flight| &**in_flight);
+    let batch: Vec<_> = batch.iter().map(|in_flight| &**in_flight).collect();
     let skipped = committer.handlers.skipped(&batch);
     let row = inbox::record_query(RECORD_BATCH, &committer.consumer, &batch, skipped)
         .fetch_one(tx)

@@ -14,7 +14,6 @@ use super::handlers::{CallResult, Handlers};
 use super::inbox;
 use super::step::{Obstacle, Outcome, Step};
 use crate::crash_point;
-use crate::db::column;
 use crate::handler::HandlerError;
 use crate::outbox::barrier::Writer;
 use crate::outbox::{Outbox, Transaction};
@@ -72,7 +71,7 @@ impl Committer {
         // The record comes before the effect, because the record locks each aggregate. A concurrent
         // duplicate therefore waits here, before its handler has run, and then finds that the event
         // is no longer the next one.
-        let in_flight = column(batch, |event| &*event.in_flight);
+        let in_flight: Vec<_> = batch.iter().map(|event| &*event.in_flight).collect();
         let skipped = self.handlers.skipped(&in_flight);
         let advanced =
             inbox::record(&mut tx, &self.consumer, &in_flight, skipped, lock_timeout).await?;

@@ -214,7 +214,8 @@ pub fn record_query<'q>(
     events: &[&InFlight],
     skipped: Vec<Uuid>,
 ) -> Query<'q, Postgres, PgArguments> {
-    bind_events(sql, consumer, &column(events, |d| &*d.event))
+    let envelopes: Vec<_> = events.iter().map(|d| &*d.event).collect();
+    bind_events(sql, consumer, &envelopes)
         .bind(column(events, |d| d.event.appended_at().map(Timestamp)))
         .bind(column(events, |d| d.message.stream_sequence))
         .bind(

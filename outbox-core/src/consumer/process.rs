@@ -35,7 +35,7 @@ use super::subscription::Subscription;
 use crate::config::ConsumerConfig;
 use crate::crash_point;
 use crate::db::batcher::{BatchError, Batcher};
-use crate::db::{column, on_live_connection, with_db_timeout};
+use crate::db::{on_live_connection, with_db_timeout};
 use crate::event::{Envelope, WireMessage};
 use crate::handler::HandlerError;
 use crate::outbox::Outbox;
@@ -413,7 +413,7 @@ async fn look_up_batch(
     committer: Arc<Committer>,
     events: Vec<Arc<Envelope>>,
 ) -> sqlx::Result<Vec<InboxState>> {
-    let events = column(&events, |event| &**event);
+    let events: Vec<_> = events.iter().map(|event| &**event).collect();
     let load = inbox::load(&committer.outbox.db, &committer.consumer, &events);
     with_db_timeout(load).await
 }

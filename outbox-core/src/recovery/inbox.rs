@@ -35,7 +35,7 @@ use crate::consumer::database_epoch::record_database_epoch;
 use crate::consumer::filter::MessageFilter;
 use crate::consumer::inbox::{self, Verdict};
 use crate::consumer::{Consumer, Start, durable};
-use crate::db::{Timestamp, column, with_db_timeout};
+use crate::db::{Timestamp, with_db_timeout};
 use crate::event::{Envelope, WireMessage};
 use crate::nats::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
 use crate::nats::subject;
@@ -292,7 +292,7 @@ impl InboxCheck {
         let states = with_db_timeout(inbox::load(
             &self.outbox.db,
             &self.checkpoints.reader,
-            &column(&events, |e| &e.0),
+            &Vec::from_iter(events.iter().map(|(event, _)| event)),
         ))
         .await?;
         let unknown = std::iter::zip(events, states).filter(|((event, _), state)| {

@@ -18,7 +18,6 @@ use tracing::{Instrument, Span};
 use super::atomic;
 use super::gate::StreamGate;
 use super::store::ClaimedEvent;
-use crate::db::column;
 use crate::nats::stream::{Ack, FailureKind, OutboxStream, PublishFailure};
 use crate::telemetry::metric;
 use crate::telemetry::trace::{TRACE, TraceLink};
@@ -69,7 +68,7 @@ impl Publisher {
         if let Some(events) = atomic::select(&self.stream, &aggregates)
             && may_begin()
         {
-            let _spans = column(&events, |claimed| self.span(claimed));
+            let _spans: Vec<_> = events.iter().map(|claimed| self.span(claimed)).collect();
             batch_acks = atomic::publish(&self.stream, &events).await;
             batch_acks.retain(|_, ack| self.gate.accepts_ack(ack, high_watermark));
         }
