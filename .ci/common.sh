@@ -20,6 +20,7 @@ poll() { curl --silent --fail --retry 120 --retry-delay 1 --retry-all-errors "$@
 prepare_engine() {
   local script=../shared/tools/docker-standins/docker-standins
   if [[ -f $script ]]; then
+    echo "Running $script, from outside this repository, for a Docker engine and local images (see docs/CONTRIBUTING.md)."
     docker info >/dev/null 2>&1 || engine_is_ours=yes
     bash $script postgres:18-alpine nats:2.15-alpine --for Dockerfile
   fi
