@@ -184,7 +184,7 @@ async fn read_stored(
 ) -> Result<Vec<(u64, WireMessage)>, BrokerError> {
     let mut page = Vec::new();
     while page.len() < FALLBACK_PAGE_SIZE
-        && let Some(stored) = broker.next_message(name, ">", next).await?
+        && let Some(stored) = broker.next_message(name, next).await?
     {
         page.push((stored.sequence, stored.message));
         next = stored.sequence + 1;

@@ -57,7 +57,7 @@ impl ConsumerStatus {
         if info.num_pending > 0 || info.num_ack_pending > 0 {
             let next = info.ack_floor.stream_sequence + 1;
             waits_since = broker
-                .next_message(&info.stream_name, ">", next)
+                .next_message(&info.stream_name, next)
                 .await?
                 .map(|stored| stored.stored_at);
         }

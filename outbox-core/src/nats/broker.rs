@@ -368,16 +368,15 @@ impl Broker {
         self.stored_message(stream, json!({"seq": sequence})).await
     }
 
-    /// Fetches the first message at or after `sequence` whose subject matches the filter
-    /// `subjects`. Returns `None` if the stream holds no such message.
+    /// Fetches the first message at or after `sequence`. Returns `None` if the stream holds no such
+    /// message.
     #[doc(hidden)]
     pub async fn next_message(
         &self,
         stream: &str,
-        subjects: &str,
         sequence: u64,
     ) -> Result<Option<StoredMessage>, BrokerError> {
-        self.stored_message(stream, json!({"seq": sequence, "next_by_subj": subjects}))
+        self.stored_message(stream, json!({"seq": sequence, "next_by_subj": ">"}))
             .await
     }
 

@@ -36,7 +36,7 @@ pub(super) async fn last_before_start(
     let mut found = 0;
     while found < last {
         let middle = found.midpoint(last) + 1;
-        match broker.next_message(stream, ">", middle).await? {
+        match broker.next_message(stream, middle).await? {
             Some(message) if message.stored_at < start => found = message.sequence,
             _ => last = middle - 1,
         }
