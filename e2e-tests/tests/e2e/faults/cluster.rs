@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use e2e_tests::Pair;
-use futures::{StreamExt, stream};
 use test_support::rows::count;
 use test_support::{Nats, await_rows};
 
 use crate::support::cluster::await_current_replicas;
 use crate::support::load::{single_attempt_pair, under_load};
+use crate::support::orders::place_orders;
 
 /// Load runs this long before and after each node failure.
 const HEALTHY_PERIOD: Duration = Duration::from_secs(1);
@@ -20,11 +20,7 @@ async fn orders_that_waited_for_payment_service_are_paid() {
     let nats = Nats::cluster("").await.unwrap();
     let pair = Pair::builder().broker(nats).start().await;
     pair.payments[0].kill().await.unwrap();
-    let orders = stream::repeat_with(|| pair.place_with_retries(100))
-        .take(400)
-        .buffer_unordered(8)
-        .collect()
-        .await;
+    let orders = place_orders(&pair, 400).await.into_iter().collect();
     let unpublished = "SELECT count(*) FROM outbox_deliveries WHERE published_at IS NULL";
     await_rows(&pair.orders_db, unpublished, &["0"]).await;
 
