@@ -63,6 +63,7 @@ mod dev_env;
 mod docker;
 mod download;
 mod find;
+mod grants;
 mod host;
 mod http;
 mod kubernetes;
@@ -97,6 +98,7 @@ pub use service::Service;
 pub use {
     anstream,
     database_backup::DatabaseBackup,
+    grants::run_grants,
     host::{build_folder, cache_folder, free_port, is_free, private_folder, tail, target_folder},
     kubernetes::Kubernetes,
     logs::{new_log, short_path},

@@ -3,14 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use e2e_tests::{Auditor, Pair, Service, Verdict, workspace};
+use e2e_tests::{Auditor, Pair, Service, Verdict};
 use outbox_core::db::read_source;
 use outbox_core::nats::OutboxStream;
 use reqwest::Url;
 use sqlx::PgPool;
 use test_support::things::{TestRelay, broker, drain, run, take_messages};
-use test_support::{Nats, await_rows};
-use tokio::process::Command;
+use test_support::{Nats, await_rows, run_grants};
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::load::{await_more_paid_orders, under_load};
@@ -184,14 +183,7 @@ async fn grant(db: &PgPool, url: &str) -> String {
         )
         .await;
     }
-    let psql = Command::new("sh")
-        .current_dir(workspace().join("deploy/kubernetes"))
-        .args(["psql.sh", "--file=grants.sql"])
-        .env("DATABASE_URL", url.as_str())
-        .output()
-        .await
-        .unwrap();
-    assert!(psql.status.success(), "{psql:?}");
+    run_grants(url.as_str()).await.unwrap();
     url.set_username(&format!("{name}_operate")).unwrap();
     url.set_password(Some("secret")).unwrap();
     url.into()

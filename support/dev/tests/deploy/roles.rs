@@ -4,7 +4,7 @@ use anyhow::ensure;
 use sqlx::{AssertSqlSafe, Connection, PgConnection, PgPool};
 use test_support::{
     Nats, Postgres, Service, TEMPLATE, await_rows, http_client, isolated_command, program,
-    wait_until, workspace,
+    run_grants, wait_until, workspace,
 };
 use tokio::process::Command;
 use uuid::Uuid;
@@ -43,21 +43,6 @@ impl Database {
     pub fn url(&self, task: &str) -> String {
         let server = self.admin.rsplit('@').next().unwrap_or_default();
         format!("postgres://{}_{task}:secret@{server}", self.name)
-    }
-
-    /// Runs grants.sql as the migration's Job does.
-    async fn grant(&self) -> anyhow::Result<()> {
-        let mut psql = Command::new("sh");
-        psql.current_dir(workspace().join("deploy/kubernetes"))
-            .args(["psql.sh", "--file=grants.sql"])
-            .env("DATABASE_URL", self.url("migrate"));
-        let output = psql.output().await?;
-        ensure!(
-            output.status.success(),
-            "{}",
-            String::from_utf8_lossy(&output.stderr)
-        );
-        Ok(())
     }
 }
 
@@ -127,7 +112,7 @@ async fn each_task_has_a_role_that_can_do_its_work_and_nothing_else() -> anyhow:
         "{}",
         String::from_utf8_lossy(&migrated.stderr)
     );
-    database.grant().await?;
+    run_grants(&database.url("migrate")).await?;
 
     let run = database.url("run");
     let relay = database.url("relay");
