@@ -39,6 +39,8 @@ pub(super) struct Checkpoint {
     #[sqlx(try_from = "i64")]
     pub sequence: u64,
     pub recorded_at: Timestamp,
+    /// The database epoch in which the checkpoint was recorded.
+    pub epoch: String,
     /// When the broker stored the message at `sequence`; `None` if the stream had no such message
     /// when the checkpoint was recorded.
     stored_at: Option<Timestamp>,
@@ -155,7 +157,7 @@ impl Checkpoints {
 }
 
 const LAST: &str = "
-    SELECT sequence, recorded_at, stored_at FROM stream_checkpoints
+    SELECT sequence, recorded_at, epoch, stored_at FROM stream_checkpoints
     WHERE reader = $1 AND stream = $2
     ORDER BY sequence DESC
     LIMIT 1";

@@ -143,6 +143,7 @@ impl InboxCheck {
     async fn redeliver(
         &self,
         range: RangeInclusive<u64>,
+        checkpoint: Option<&Checkpoint>,
         durable: &Info,
         connection: u64,
     ) -> Result<(), ReconcileError> {
@@ -165,9 +166,18 @@ impl InboxCheck {
                 .for_each(|message| message.set_ordered(self.consumer.subscription().is_ordered));
             // A message above the ack floor may simply be in flight, so only an acknowledged
             // message counts as lost.
-            let mut lost = self.unknown_sequences(&messages).await?;
-            lost.retain(|sequence| *sequence <= ack_floor);
-            if let (Some(first), Some(last)) = (lost.first(), lost.last()) {
+            let mut lost = self.unknown_messages(&messages).await?;
+            lost.retain(|(sequence, _)| *sequence <= ack_floor);
+            // Nor does a message count that the filter of another release has skipped. But if the
+            // epoch has changed since the checkpoint, a restore may have brought that filter back,
+            // and then it excuses nothing.
+            if !lost.is_empty()
+                && let Some(checkpoint) = checkpoint
+                && let Some(filters) = self.filters_in_epoch(&checkpoint.epoch).await?
+            {
+                lost.retain(|(_, subject)| is_wanted_by_all(&filters, subject));
+            }
+            if let (Some((first, _)), Some((last, _))) = (lost.first(), lost.last()) {
                 events += lost.len() as i64;
                 let lost = LostRange {
                     events,
@@ -243,27 +253,16 @@ impl InboxCheck {
             messages
                 .iter_mut()
                 .for_each(|message| message.set_ordered(subscription.is_ordered));
-            let sequences = self.unknown_sequences(&messages).await?;
-            let messages = messages
-                .into_iter()
-                .filter_map(|message| Some((message.stream_sequence?, message.subject)));
-            unknown.extend(messages.filter(|(sequence, _)| sequences.contains(sequence)));
+            unknown.extend(self.unknown_messages(&messages).await?);
         }
         if unknown.is_empty() {
             return Ok(());
         }
 
-        // The inbox may lack a message for a harmless reason. If a new release widens the filter
-        // from `crm.customer.>` to `crm.>`, the broker skips `crm.invoice.paid` until the durable
-        // has the new filter. So a message counts only if the filter of every release matches it.
-        let filters = sqlx::query_scalar(FILTERS_IF_COMPARABLE)
-            .bind(reader)
-            .bind(database_epoch)
-            .fetch_optional(db);
-        let Some(filters): Option<Vec<String>> = with_db_timeout(filters).await? else {
+        let Some(filters) = self.filters_in_epoch(database_epoch).await? else {
             return Ok(());
         };
-        unknown.retain(|(_, name)| filters.iter().all(|filter| subject::covers(filter, name)));
+        unknown.retain(|(_, subject)| is_wanted_by_all(&filters, subject));
         if let (Some((first, _)), Some((last, _))) = (unknown.first(), unknown.last()) {
             let taken = LostRange {
                 events: unknown.len() as i64,
@@ -282,12 +281,22 @@ impl InboxCheck {
         Ok(())
     }
 
-    /// Returns the stream sequences of the events that are neither applied, nor parked, nor dead
-    /// letters. A message that cannot be read as an event is left out.
-    async fn unknown_sequences(&self, messages: &[WireMessage]) -> sqlx::Result<Vec<i64>> {
+    /// Returns the subject filter of each release, or `None` if the database is no longer in
+    /// `database_epoch` or if a rebuild is running.
+    async fn filters_in_epoch(&self, database_epoch: &str) -> sqlx::Result<Option<Vec<String>>> {
+        let filters = sqlx::query_scalar(FILTERS_IF_COMPARABLE)
+            .bind(&self.checkpoints.reader)
+            .bind(database_epoch)
+            .fetch_optional(&self.checkpoints.db);
+        with_db_timeout(filters).await
+    }
+
+    /// Returns the stream sequence and the subject of each event that is neither applied, nor parked,
+    /// nor a dead letter. A message that cannot be read as an event is left out.
+    async fn unknown_messages(&self, messages: &[WireMessage]) -> sqlx::Result<Vec<(i64, String)>> {
         let events: Vec<_> = messages
             .iter()
-            .filter_map(|m| Envelope::read(m).ok().zip(m.stream_sequence))
+            .filter_map(|message| Some((Envelope::read(message).ok()?, message)))
             .collect();
         let states = with_db_timeout(inbox::load(
             &self.outbox.db,
@@ -298,7 +307,11 @@ impl InboxCheck {
         let unknown = std::iter::zip(events, states).filter(|((event, _), state)| {
             !state.is_parked && !matches!(state.verdict(event), Verdict::AlreadyDone(_))
         });
-        Ok(unknown.map(|((_, sequence), _)| sequence).collect())
+        Ok(unknown
+            .filter_map(|((_, message), _)| {
+                Some((message.stream_sequence?, message.subject.clone()))
+            })
+            .collect())
     }
 
     /// Deletes a durable that is ahead of its stream, so that the fetch loop creates a new one. For
@@ -528,7 +541,8 @@ impl Check for InboxCheck {
 
         let pass = self.plan_pass(checkpoint.as_ref(), skipped, &durable, &stream, continuity);
         if let Some(range) = pass.redeliver {
-            self.redeliver(range, &durable, connection).await?;
+            self.redeliver(range, checkpoint.as_ref(), &durable, connection)
+                .await?;
         }
         if let Some(range) = pass.sample {
             self.report_foreign_acks(range, database_epoch).await?;
@@ -559,6 +573,15 @@ impl Check for InboxCheck {
         self.consumer.wake_reconciler.notified().await;
         tokio::time::sleep(ACK_LINGER).await;
     }
+}
+
+/// The inbox may lack a message for a harmless reason. If a new release widens the filter from
+/// `crm.customer.>` to `crm.>`, the broker skips `crm.invoice.paid` until the durable has the new
+/// filter. So a missing message proves a fault only if the filter of every release matches it.
+fn is_wanted_by_all(filters: &[String], subject: &str) -> bool {
+    filters
+        .iter()
+        .all(|filter| subject::covers(filter, subject))
 }
 
 /// Returns the subject on which the broker takes the ack of one message. The broker normally sends

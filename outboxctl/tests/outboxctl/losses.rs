@@ -24,6 +24,8 @@ use uuid::Uuid;
 
 const AUDIT: [&str; 4] = ["audit", "--losses", "--audit-recheck-delay=1ms", "--json"];
 
+const INCIDENTS: &str = "SELECT kind FROM data_loss_incidents";
+
 /// Rejects the payload `"bad"`.
 struct Ledger;
 
@@ -100,6 +102,11 @@ impl Fixture {
 
     /// Runs the consumer until it has nothing left to do.
     async fn consume(&self) {
+        self.consume_with(async {}).await;
+    }
+
+    /// Runs the consumer until `meanwhile` has ended, and the consumer has nothing left to do.
+    async fn consume_with(&self, meanwhile: impl Future<Output = ()>) {
         let broker = self.outbox.stream().broker().clone();
         let health = outbox_core::telemetry::Health::default();
         let outbox =
@@ -108,6 +115,7 @@ impl Fixture {
             .with_consumer(self.subscription.clone(), Handlers::new().on(Ledger));
         let stop = CancellationToken::new();
         let running = tokio::spawn(runtime.run(stop.clone()));
+        meanwhile.await;
         eventually(WAIT_TIMEOUT, "the consumer is idle", async || {
             let durable = self
                 .stream
@@ -124,6 +132,12 @@ impl Fixture {
         .await;
         stop.cancel();
         running.await.unwrap().unwrap();
+    }
+
+    async fn await_checkpoint(&self, sequence: u64) {
+        let is_reached =
+            format!("SELECT count(*) > 0 FROM stream_checkpoints WHERE sequence >= {sequence}");
+        await_rows(&self.inbox, &is_reached, &["t"]).await;
     }
 
     async fn take(&self, messages: usize) -> Vec<String> {
@@ -453,6 +467,51 @@ async fn a_widened_filter_is_no_loss_during_the_deploy_or_afterwards() {
     fixture.publish_types(&["Closed", "Opened"]).await;
     fixture.take(2).await;
     fixture.assert_loss(2).await;
+}
+
+#[tokio::test]
+async fn a_filter_that_widens_under_traffic_opens_no_incident() {
+    let mut fixture = Fixture::new().await;
+    fixture.subscribe_to_type("Opened");
+    // The old release stops before its next pass can move the checkpoint past these events.
+    let traffic = async {
+        fixture.await_checkpoint(0).await;
+        fixture.publish_types(&["Closed", "Opened", "Closed"]).await;
+        await_rows(
+            &fixture.inbox,
+            "SELECT count(*) FROM processed_events",
+            &["1"],
+        )
+        .await;
+    };
+    fixture.consume_with(traffic).await;
+
+    fixture.subscribe_to_type("*");
+    fixture.consume_with(fixture.await_checkpoint(2)).await;
+
+    await_rows(&fixture.inbox, INCIDENTS, &[]).await;
+}
+
+#[tokio::test]
+async fn a_restore_to_before_a_wider_filter_is_repaired_and_reported() {
+    let mut fixture = Fixture::new().await;
+    fixture.subscribe_to_type("Opened");
+    fixture.consume_with(fixture.await_checkpoint(0)).await;
+    let postgres = Postgres::shared().await.unwrap();
+    let backup = postgres
+        .save_database(&fixture.consumer.url())
+        .await
+        .unwrap();
+    fixture.subscribe_to_type("*");
+    fixture.consume().await;
+    fixture.publish_types(&["Closed"]).await;
+    fixture.consume().await;
+
+    postgres.restore_database(&backup).await.unwrap();
+    fixture.consume_with(fixture.await_checkpoint(1)).await;
+
+    await_rows(&fixture.inbox, INCIDENTS, &["inbox_rolled_back"]).await;
+    fixture.assert_no_loss(json!({"processed": 1})).await;
 }
 
 #[tokio::test]
