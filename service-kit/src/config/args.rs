@@ -259,7 +259,7 @@ pub struct ProcessArgs {
     )]
     pub rust_log: String,
     /// OTLP/HTTP endpoint to which the process sends traces, such as http://127.0.0.1:4318.
-    #[arg(long, env)]
+    #[arg(long, env, hide_env_values = true)]
     pub otel_exporter_otlp_endpoint: Option<String>,
     /// How long the process may take to finish its work when it shuts down. In a service, this time
     /// begins after SHUTDOWN_DRAIN.

@@ -15,6 +15,7 @@ use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider, SpanData};
 use outbox_core::telemetry::TraceLink;
+use reqwest::Url;
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
@@ -35,7 +36,7 @@ pub(crate) fn exporter(
     let endpoint = format!("{base}{TRACES_PATH}");
     let exporter = SpanExporter::builder()
         .with_http()
-        .with_endpoint(endpoint)
+        .with_endpoint(without_login(endpoint))
         .build();
     let exporter = exporter.map_err(|error| {
         let problem = format!("{error}; write a URL that begins with https:// or http://");
@@ -56,6 +57,18 @@ pub(crate) fn exporter(
         .build();
     let tracer = provider.tracer(env!("CARGO_PKG_NAME"));
     Ok((provider, tracer))
+}
+
+/// The exporter never sends a login that is in its URL, but its HTTP client would log that login.
+/// A text that is no URL stays as it is, for the exporter to refuse.
+fn without_login(endpoint: String) -> String {
+    let Ok(mut url) = Url::parse(&endpoint) else {
+        return endpoint;
+    };
+    // These fail only for a URL without a host, which cannot have a login either.
+    let _ = url.set_password(None);
+    let _ = url.set_username("");
+    url.into()
 }
 
 /// Logs when exports begin to fail, and when they succeed again. The SDK's own log would have a line

@@ -59,7 +59,10 @@ async fn programs_at_work_log_no_secret() {
         .databases(&orders, &payments)
         .setting("RUST_LOG", "trace")
         .setting("NATS_URL", &nats_url)
-        .setting("OTEL_EXPORTER_OTLP_ENDPOINT", collector.url())
+        .setting(
+            "OTEL_EXPORTER_OTLP_ENDPOINT",
+            &with_login(collector.url(), "shop"),
+        )
         .setting("OTEL_EXPORTER_OTLP_HEADERS", &format!("api-key={MARKER}"))
         .order_setting("RELAY", "cdc")
         .order_setting("REPLICATION_URL", &orders)
