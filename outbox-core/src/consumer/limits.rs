@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
+use tokio::time::{sleep, timeout};
 use tower::retry::budget::{Budget, TpsBudget};
 
 use crate::util::bulkhead::Bulkhead;
@@ -33,9 +34,9 @@ const RETRIES_PER_SUCCESS: f32 = 2.0;
 /// successes of a busy day would pay for a flood of retries in the outage that follows.
 const BUDGET_TTL: Duration = Duration::from_secs(2);
 
-/// How long a background call lets other calls go first. Without this limit, steady traffic at the
-/// full rate would stop the background calls for good.
-const MAX_BACKGROUND_WAIT: Duration = Duration::from_secs(2);
+/// How long a retry or a background call lets first attempts go first. Without this limit, steady
+/// traffic at the full rate would stop both for good.
+const MAX_WAIT_BEHIND_OTHERS: Duration = Duration::from_secs(2);
 
 const DEFAULT_CONCURRENCY: usize = 16;
 
@@ -109,6 +110,9 @@ impl CallLimits {
 
     /// Starts at most `calls_per_second` calls a second, evenly spaced. Set the rate before you
     /// clone the limits, because an earlier clone does not get the rate.
+    ///
+    /// First attempts go first, and retries use the part of the rate that is left. If nothing is
+    /// left, one retry at a time joins the queue of the first attempts, after waiting two seconds.
     #[must_use]
     pub fn with_rate(self, calls_per_second: NonZeroU32) -> Self {
         Self {
@@ -119,9 +123,9 @@ impl CallLimits {
 
     /// The same limits, shared with `self`, for calls that can wait, such as polling for a result.
     ///
-    /// A background call uses only the part of the rate that the other calls leave, and at most 75 %
-    /// of the concurrency. For example, if 100 polls are due at a rate of 8 calls a second, a new
-    /// event does not wait 12 seconds behind the polls, but goes next.
+    /// Background calls share with the retries the part of the rate that first attempts leave, and
+    /// 75 % of the concurrency. For example, if 100 polls are due at a rate of 8 calls a second, a
+    /// new event does not wait 12 seconds behind the polls, but goes next.
     #[must_use]
     pub fn in_background(&self) -> Self {
         Self {
@@ -137,17 +141,20 @@ impl CallLimits {
     /// parks the event, because events that waited in memory would fill the prefetch window and
     /// delay the other handlers.
     pub(super) async fn acquire(&self, is_retry: bool) -> Result<impl Send, Duration> {
-        // Background calls wait for the rate one at a time. Otherwise many of them would hold
-        // permits while they only wait, and would leave fewer permits to the other calls.
+        // Only one retry and one background call wait for the rate at a time. Otherwise many of them
+        // would hold permits while they only wait, and would leave fewer permits to first attempts.
+        // Each kind has a line of its own, so that a poll does not wait behind dozens of retries.
         let _turn = match &self.rate {
             Some(rate) if self.is_background => Some(rate.background_turn.lock().await),
+            Some(rate) if is_retry => Some(rate.retry_turn.lock().await),
             _ => None,
         };
-        let permit = self.permits.acquire(is_retry || self.is_background).await;
+        let can_wait = is_retry || self.is_background;
+        let permit = self.permits.acquire(can_wait).await;
         if let Some(rate) = &self.rate
             && self.remaining_pause().is_none()
         {
-            if self.is_background {
+            if can_wait {
                 rate.wait_behind_others().await;
             } else {
                 rate.wait().await;
@@ -221,6 +228,10 @@ struct Rate {
     /// The time between two calls.
     interval: Duration,
     background_turn: tokio::sync::Mutex<()>,
+    retry_turn: tokio::sync::Mutex<()>,
+    /// Makes the next retry and the next background call take turns at the spare rate. If both
+    /// asked the limiter at each interval, the same one would come first every time.
+    spare_turn: tokio::sync::Mutex<()>,
 }
 
 impl Rate {
@@ -233,6 +244,8 @@ impl Rate {
             limiter: RateLimiter::direct(quota).into(),
             interval: quota.replenish_interval(),
             background_turn: Default::default(),
+            retry_turn: Default::default(),
+            spare_turn: Default::default(),
         }
     }
 
@@ -240,21 +253,25 @@ impl Rate {
         self.limiter.lock().await.until_ready().await;
     }
 
-    /// Waits until the rate allows a call and no other call is waiting for the rate. After
-    /// [`MAX_BACKGROUND_WAIT`], the background call queues like any other call.
+    /// Waits until the rate allows a call and no first attempt is waiting for the rate. After
+    /// [`MAX_WAIT_BEHIND_OTHERS`], the call queues like a first attempt.
     async fn wait_behind_others(&self) {
-        let started_at = Instant::now();
-        while started_at.elapsed() < MAX_BACKGROUND_WAIT {
-            let is_free = self
-                .limiter
-                .try_lock()
-                .is_ok_and(|limiter| limiter.check().is_ok());
-            if is_free {
-                return;
+        let spare_call = async {
+            let _turn = self.spare_turn.lock().await;
+            while !self.try_start() {
+                sleep(self.interval).await;
             }
-            tokio::time::sleep(self.interval).await;
+        };
+        if timeout(MAX_WAIT_BEHIND_OTHERS, spare_call).await.is_err() {
+            self.wait().await;
         }
-        self.wait().await;
+    }
+
+    /// Counts a call and returns true, if the rate allows one now and nobody queues for it.
+    fn try_start(&self) -> bool {
+        self.limiter
+            .try_lock()
+            .is_ok_and(|limiter| limiter.check().is_ok())
     }
 }
 
@@ -264,12 +281,27 @@ mod tests {
 
     use super::*;
 
+    use Call::{First, Poll, Retry};
+
+    #[derive(Debug, Clone, Copy, PartialEq)]
+    enum Call {
+        First,
+        Retry,
+        Poll,
+    }
+
+    fn limits_with_rate(calls_per_second: u32) -> CallLimits {
+        CallLimits::from_timeout(Duration::MAX).with_rate(calls_per_second.try_into().unwrap())
+    }
+
     /// Starts these calls at once, in this order, and returns the order in which they were admitted.
-    async fn admission_order(calls: &[(&'static str, &CallLimits)]) -> Vec<&'static str> {
+    async fn admission_order(limits: &CallLimits, calls: &[Call]) -> Vec<Call> {
+        let background = limits.in_background();
         let order = Mutex::new(Vec::new());
-        join_all(calls.iter().map(async |(name, limits)| {
-            let _permit = limits.acquire(false).await.unwrap();
-            lock(&order).push(*name);
+        join_all(calls.iter().map(async |&call| {
+            let limits = if call == Poll { &background } else { limits };
+            let _permit = limits.acquire(call == Retry).await.unwrap();
+            lock(&order).push(call);
         }))
         .await;
         order.into_inner().unwrap()
@@ -303,34 +335,40 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_call_overtakes_the_background_calls_that_wait_for_the_rate() {
-        let limits = CallLimits::from_timeout(Duration::MAX)
-            .with_concurrency(8)
-            .with_rate(NonZeroU32::new(10).unwrap());
-        let background = limits.in_background();
-        let calls = [[("poll", &background); 3], [("new", &limits); 3]].concat();
+    async fn a_first_attempt_overtakes_the_retries_and_background_calls_that_wait_for_the_rate() {
+        for other in [Poll, Retry] {
+            let calls = [[other; 3], [First; 3]].concat();
+            assert_eq!(
+                admission_order(&limits_with_rate(10), &calls).await,
+                [other, First, First, First, other, other]
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn retries_and_background_calls_take_turns_at_the_spare_rate() {
+        let calls = [[Retry; 4], [Poll; 4]].concat();
         assert_eq!(
-            admission_order(&calls).await,
-            ["poll", "new", "new", "new", "poll", "poll"]
+            admission_order(&limits_with_rate(10), &calls).await,
+            [Retry, Retry, Poll, Retry, Poll, Retry, Poll, Poll]
         );
     }
 
     #[tokio::test]
-    async fn a_background_call_starts_although_other_calls_use_the_whole_rate() {
-        let limits = CallLimits::from_timeout(Duration::MAX)
-            .with_concurrency(4)
-            .with_rate(NonZeroU32::new(50).unwrap());
+    async fn retries_and_background_calls_start_although_first_attempts_use_the_whole_rate() {
+        let limits = limits_with_rate(50).with_concurrency(4);
         let steady = || async {
             loop {
                 drop(limits.acquire(false).await);
             }
         };
-        let background = limits.in_background();
-        let poll = tokio::time::timeout(15 * MAX_BACKGROUND_WAIT, background.acquire(false));
+        let others = admission_order(&limits, &[Retry, Retry, Poll]);
         tokio::select! {
             biased;
             _ = async { tokio::join!(steady(), steady()) } => {}
-            admitted = poll => assert!(admitted.is_ok()),
+            order = timeout(15 * MAX_WAIT_BEHIND_OTHERS, others) => {
+                assert_eq!(order.unwrap().last(), Some(&Retry), "the poll waits for no line of retries");
+            }
         }
     }
 }
