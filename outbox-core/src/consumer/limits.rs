@@ -24,11 +24,16 @@ const MIN_RETRY_RATE: Quota =
 /// arrival and the next poll would be lost, and retries would stay below their minimum rate.
 const INITIAL_RETRIES: NonZeroU32 = NonZeroU32::new(2).unwrap();
 
-/// The tokens that each success adds to the retry budget. With two tokens, the rate of retries
+/// The tokens that one deposit adds to the retry budget. A successful first attempt makes one
+/// deposit, so five of them pay for one retry, as in Finagle's retry budget. The share is small
+/// because the success of a new event says little about the events that keep failing.
+const TOKENS_PER_DEPOSIT: f32 = 0.2;
+
+/// The deposits that a successful retry makes, which add up to two tokens. The rate of retries thus
 /// doubles with each round of successes, as in the slow start of TCP: 4 retries pay for 8, and
 /// those pay for 16. So a system that has just recovered gets few calls at first, and yet the
 /// backlog drains at full speed within seconds.
-const RETRIES_PER_SUCCESS: f32 = 2.0;
+const DEPOSITS_PER_RETRY: usize = 10;
 
 /// How long the tokens of a success stay in the retry budget at most. If tokens never expired, the
 /// successes of a busy day would pay for a flood of retries in the outage that follows.
@@ -49,9 +54,10 @@ const DEFAULT_CONCURRENCY: usize = 16;
 ///
 /// An event's first attempt waits only for these limits. A retry also needs a token of the retry
 /// budget. The budget starts with two tokens, and while retries are due, it gains four tokens each
-/// second and two tokens for each success. In an outage, the other system therefore gets one call
-/// for each new event and four retries a second, however many events wait. Retries use at most 75 %
-/// of the concurrency, so that new events still find room.
+/// second, two for each successful retry, and one for every five successful first attempts. In an
+/// outage, the other system therefore gets one call for each new event and four retries a second,
+/// however many events wait. Retries use at most 75 % of the concurrency, so that new events still
+/// find room.
 ///
 /// ```
 /// # use std::{num::NonZeroU32, time::Duration};
@@ -89,7 +95,7 @@ impl CallLimits {
             permits: permits(DEFAULT_CONCURRENCY),
             rate: None,
             is_background: false,
-            retry_budget: Arc::new(TpsBudget::new(BUDGET_TTL, 0, RETRIES_PER_SUCCESS)),
+            retry_budget: Arc::new(TpsBudget::new(BUDGET_TTL, 0, TOKENS_PER_DEPOSIT)),
             min_retries: Arc::new(RateLimiter::direct(MIN_RETRY_RATE)),
             retry_seen_at: Arc::default(),
             paused_until: Arc::new(Mutex::new(Instant::now())),
@@ -185,13 +191,16 @@ impl CallLimits {
 
     /// Adds tokens to the retry budget, but only if a retry has been due recently. Otherwise:
     ///
-    /// 1. Ten calls succeed each second, and nothing uses their tokens, so the budget holds 40.
+    /// 1. 100 calls succeed each second, and nothing uses their tokens, so the budget holds 40.
     /// 2. Thousands of parked events become due, and dozens of retries start at the same moment.
     /// 3. The pool opens new connections for them, and new events wait for the busy database.
-    pub(super) fn record_success(&self) {
+    pub(super) fn record_success(&self, is_retry: bool) {
         let retry_seen_at = *lock(&self.retry_seen_at);
         if retry_seen_at.is_some_and(|seen_at| seen_at.elapsed() < BUDGET_TTL) {
-            self.retry_budget.deposit();
+            let deposits = if is_retry { DEPOSITS_PER_RETRY } else { 1 };
+            for _ in 0..deposits {
+                self.retry_budget.deposit();
+            }
         }
     }
 
@@ -309,9 +318,9 @@ mod tests {
 
     /// Records ten successes, and counts the tokens that they have earned. The count leaves out the
     /// minimum rate, which depends on the clock.
-    fn tokens_of_ten_successes(limits: &CallLimits) -> usize {
+    fn tokens_of_ten_successes(limits: &CallLimits, call: Call) -> usize {
         for _ in 0..10 {
-            limits.record_success();
+            limits.record_success(call == Retry);
         }
         (0..100)
             .take_while(|_| limits.retry_budget.withdraw())
@@ -321,17 +330,24 @@ mod tests {
     #[test]
     fn successes_save_no_tokens_while_no_retry_is_due() {
         let limits = CallLimits::from_timeout(Duration::MAX);
-        assert_eq!(tokens_of_ten_successes(&limits), 0);
+        assert_eq!(tokens_of_ten_successes(&limits, Retry), 0);
 
         *lock(&limits.retry_seen_at) = Some(Instant::now() - BUDGET_TTL);
-        assert_eq!(tokens_of_ten_successes(&limits), 0);
+        assert_eq!(tokens_of_ten_successes(&limits, Retry), 0);
     }
 
     #[test]
-    fn each_success_pays_for_two_retries_that_wait_for_room() {
+    fn five_successful_first_attempts_pay_for_one_retry() {
         let limits = CallLimits::from_timeout(Duration::MAX);
         limits.withdraw_retries(0);
-        assert_eq!(tokens_of_ten_successes(&limits), 20);
+        assert_eq!(tokens_of_ten_successes(&limits, First), 2);
+    }
+
+    #[test]
+    fn each_successful_retry_pays_for_two_retries_that_wait_for_room() {
+        let limits = CallLimits::from_timeout(Duration::MAX);
+        limits.withdraw_retries(0);
+        assert_eq!(tokens_of_ten_successes(&limits, Retry), 20);
     }
 
     #[tokio::test]

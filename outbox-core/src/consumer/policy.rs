@@ -57,8 +57,8 @@ impl FailurePolicy {
         format!("{} handler of {}", route.event_type, self.subscription)
     }
 
-    pub fn on_success(&self, route: &Route) {
-        route.limits.record_success();
+    pub fn on_success(&self, route: &Route, in_flight: &InFlight) {
+        route.limits.record_success(in_flight.is_retry());
         if route.is_failing.swap(false, Ordering::Relaxed) {
             self.health.recover(&self.component(route));
         }

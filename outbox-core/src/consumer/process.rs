@@ -271,7 +271,7 @@ impl Processor {
         };
         let step = self.commit(called).await.unwrap_or_else(failed);
         if matches!(step, Step::Done(_)) {
-            self.policy.on_success(route);
+            self.policy.on_success(route, in_flight);
         }
         Ok(step)
     }

@@ -240,6 +240,42 @@ async fn in_an_outage_each_event_gets_its_first_call_and_retries_stay_within_the
 
 #[tokio::test]
 #[ignore = "long drill"]
+async fn healthy_events_pay_for_few_retries_of_the_events_that_keep_failing() {
+    const BAD_EVENTS: usize = 300;
+    const GOOD_EVENTS: usize = 200;
+    let outbox = TestOutbox::new().await;
+    let inbox = Inbox::subscribed_to(&outbox).await;
+    let consumer = inbox.consumer();
+    let bad = first_events(BAD_EVENTS, "query_unavailable_database");
+    assert_eq!(consumer.deliver(&bad).await.unwrap(), [Parked; BAD_EVENTS]);
+    let await_more_calls_than = async |calls| {
+        eventually(WAIT_TIMEOUT, "retries go on", async || {
+            (inbox.calls() > calls).then_some(()).ok_or(inbox.calls())
+        })
+        .await
+    };
+
+    // Successes earn tokens only while retries are due. Both consumers have the same budget.
+    let started_at = Instant::now();
+    let running = inbox.run(|_| ()).await;
+    await_more_calls_than(BAD_EVENTS).await;
+    let good = first_events(GOOD_EVENTS, "apply");
+    assert_eq!(
+        consumer.deliver(&good).await.unwrap(),
+        [Applied; GOOD_EVENTS]
+    );
+
+    // The last of these retries have to wait for the budget's minimum rate.
+    let earned = GOOD_EVENTS / 5;
+    await_more_calls_than(BAD_EVENTS + GOOD_EVENTS + earned + 20).await;
+    let retries = inbox.calls() - BAD_EVENTS - GOOD_EVENTS;
+    let minimum = 2.0 + 5.0 * started_at.elapsed().as_secs_f64();
+    assert!(retries <= earned + minimum as usize, "{retries} retries");
+    running.stop().await;
+}
+
+#[tokio::test]
+#[ignore = "long drill"]
 async fn an_event_that_fails_once_is_retried_before_hundreds_that_always_fail() {
     const BAD_EVENTS: usize = 600;
     let outbox = TestOutbox::new().await;
