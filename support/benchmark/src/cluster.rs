@@ -16,7 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
 use crate::Bench;
-use crate::load::{Percentiles, Responses, place_orders_with};
+use crate::load::{Percentiles, place_amounts};
 use crate::pair::placed_to_paid;
 use crate::usage::peak_megabytes;
 
@@ -124,17 +124,7 @@ impl Cluster {
         amount: impl Fn() -> i64,
     ) -> anyhow::Result<Vec<Uuid>> {
         let replicas: Vec<&Service> = self.orders.replicas.iter().collect();
-        let order = || json!({"customer_id": Uuid::new_v4(), "total": {"amount": amount(), "currency": "EUR"}});
-        let Responses {
-            accepted,
-            rejected,
-            failed,
-        } = place_orders_with(&replicas, RATE, duration, order).await;
-        ensure!(
-            rejected.len() + failed == 0,
-            "order-service cannot take {RATE} orders a second"
-        );
-        Ok(accepted)
+        place_amounts(&replicas, RATE, duration, amount).await
     }
 
     /// Places good orders, and returns their latency.
@@ -145,14 +135,7 @@ impl Cluster {
 
     /// Waits until the good ones among `orders` are paid, and returns their latency.
     pub async fn latency(&self, orders: &[Uuid]) -> anyhow::Result<Percentiles> {
-        wait_until(TIMEOUT, "the good orders are paid", async || {
-            let sql = "SELECT count(*) FROM orders WHERE id = ANY ($1) AND amount = $2 AND status <> 'paid'";
-            let unpaid: i64 = sqlx::query_scalar(sql).bind(orders).bind(GOOD_AMOUNT).fetch_one(&self.orders.db).await?;
-            ensure!(unpaid == 0, "{unpaid} are not paid");
-            Ok(())
-        })
-        .await?;
-        placed_to_paid(&self.orders.db, orders).await
+        latency_of_good_orders(&self.orders.db, orders).await
     }
 
     /// Of the largest process.
@@ -169,7 +152,28 @@ impl Cluster {
     }
 }
 
-fn gateway(is_down: Arc<AtomicBool>, calls: Arc<AtomicU64>) -> Router {
+/// Waits until those of `orders` that have [`GOOD_AMOUNT`] are paid, and returns their latency.
+pub async fn latency_of_good_orders(
+    orders_db: &PgPool,
+    orders: &[Uuid],
+) -> anyhow::Result<Percentiles> {
+    wait_until(TIMEOUT, "the good orders are paid", async || {
+        let sql =
+            "SELECT count(*) FROM orders WHERE id = ANY ($1) AND amount = $2 AND status <> 'paid'";
+        let unpaid: i64 = sqlx::query_scalar(sql)
+            .bind(orders)
+            .bind(GOOD_AMOUNT)
+            .fetch_one(orders_db)
+            .await?;
+        ensure!(unpaid == 0, "{unpaid} are not paid");
+        Ok(())
+    })
+    .await?;
+    placed_to_paid(orders_db, orders).await
+}
+
+/// A gateway that fails each charge of [`BAD_AMOUNT`], and every call while it `is_down`.
+pub fn gateway(is_down: Arc<AtomicBool>, calls: Arc<AtomicU64>) -> Router {
     Router::new().fallback(async move |charge: Option<Json<Value>>| {
         tokio::time::sleep(GATEWAY_LATENCY).await;
         calls.fetch_add(1, Ordering::Relaxed);

@@ -11,7 +11,8 @@ use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
 use crate::Bench;
-use crate::load::Percentiles;
+use crate::cluster::{self, BAD_AMOUNT, GOOD_AMOUNT, latency_of_good_orders};
+use crate::load::{Percentiles, place_amounts};
 use crate::pair::Pair;
 
 const LATENCY: Duration = Duration::from_millis(300);
@@ -23,7 +24,7 @@ const RATE: u64 = 50;
 
 /// The baseline is concurrency / latency, which Little's law allows.
 pub async fn gateway_backlog(bench: &mut Bench) -> anyhow::Result<()> {
-    let (url, _gateway) = serve(false).await?;
+    let (url, _gateway) = serve(capturing_gateway(false)).await?;
     let pair = Pair::start(
         bench,
         &[
@@ -61,7 +62,7 @@ pub async fn gateway_latency(bench: &mut Bench) -> anyhow::Result<()> {
 
 /// Returns the latency of the orders whose own call was no outlier, and the peak memory.
 async fn measure_latency(bench: &Bench, has_outliers: bool) -> anyhow::Result<(Percentiles, f64)> {
-    let (url, _gateway) = serve(has_outliers).await?;
+    let (url, _gateway) = serve(capturing_gateway(has_outliers)).await?;
     let pair = Pair::start(bench, &[("PAYMENT_GATEWAY_URL", &url)]).await?;
     let orders = pair.pay(RATE, bench.load_duration).await?;
     let sql =
@@ -80,11 +81,36 @@ async fn measure_latency(bench: &Bench, has_outliers: bool) -> anyhow::Result<(P
     ))
 }
 
-/// Starts a gateway that captures every charge, and returns its URL. With `has_outliers`, one call
-/// in 100 is slow.
-async fn serve(
-    has_outliers: bool,
-) -> anyhow::Result<(String, AbortOnDropHandle<std::io::Result<()>>)> {
+/// The new orders use three quarters of `GATEWAY_RATE`, and the retries of the failing orders soon
+/// want more than the rest. The baseline is the same load without failures.
+pub async fn gateway_rate(bench: &mut Bench) -> anyhow::Result<()> {
+    const ORDERS_PER_SECOND: u64 = 15;
+    let (url, _gateway) = serve(cluster::gateway(Arc::default(), Arc::default())).await?;
+    let pair = Pair::start(
+        bench,
+        &[("PAYMENT_GATEWAY_URL", &url), ("GATEWAY_RATE", "20")],
+    )
+    .await?;
+    let orders = pair.pay(ORDERS_PER_SECOND, bench.load_duration).await?;
+    let steady = pair.placed_to_paid(&orders).await?;
+
+    let placed = AtomicU64::new(0);
+    let amount = || match placed.fetch_add(1, Ordering::Relaxed) % 5 {
+        0 => BAD_AMOUNT,
+        _ => GOOD_AMOUNT,
+    };
+    let duration = 3 * bench.load_duration;
+    let orders = place_amounts(&[&pair.orders], ORDERS_PER_SECOND, duration, amount).await?;
+    let others = latency_of_good_orders(&pair.orders_db, &orders).await?;
+    bench
+        .row("p50 of others, a fifth fail", "ms", others.p50)
+        .baseline(steady.p50)
+        .at_most(1.5);
+    Ok(())
+}
+
+/// A gateway that captures every charge. With `has_outliers`, one call in 100 is slow.
+fn capturing_gateway(has_outliers: bool) -> Router {
     let calls = Arc::new(AtomicU64::new(0));
     let charge = async move |_request: String| {
         let n = calls.fetch_add(1, Ordering::Relaxed);
@@ -96,9 +122,16 @@ async fn serve(
         tokio::time::sleep(latency).await;
         Json(json!({"id": format!("{kind}-{n}"), "status": "captured"}))
     };
+    Router::new().fallback(charge)
+}
+
+/// Starts `gateway`, and returns its URL.
+async fn serve(
+    gateway: Router,
+) -> anyhow::Result<(String, AbortOnDropHandle<std::io::Result<()>>)> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let url = format!("http://{}", listener.local_addr()?);
-    let server = axum::serve(listener, Router::new().fallback(charge));
+    let server = axum::serve(listener, gateway);
     Ok((
         url,
         AbortOnDropHandle::new(tokio::spawn(server.into_future())),

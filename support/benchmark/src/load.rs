@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::ensure;
+use serde_json::json;
 use test_support::{Service, http_client};
 use tokio::task::JoinSet;
 use uuid::Uuid;
@@ -23,7 +25,7 @@ pub async fn place_orders(service: &Service, rate: u64, duration: Duration) -> R
 }
 
 /// The same at several replicas in turn, with the bodies that `order` returns.
-pub async fn place_orders_with(
+async fn place_orders_with(
     replicas: &[&Service],
     rate: u64,
     duration: Duration,
@@ -60,6 +62,24 @@ pub async fn place_orders_with(
         }
     }
     responses
+}
+
+/// Places `rate` orders a second with the amounts that `amount` chooses, and returns their ids.
+/// Fails unless every order is accepted.
+pub async fn place_amounts(
+    replicas: &[&Service],
+    rate: u64,
+    duration: Duration,
+    amount: impl Fn() -> i64,
+) -> anyhow::Result<Vec<Uuid>> {
+    let order =
+        || json!({"customer_id": Uuid::new_v4(), "total": {"amount": amount(), "currency": "EUR"}});
+    let responses = place_orders_with(replicas, rate, duration, order).await;
+    ensure!(
+        responses.rejected.len() + responses.failed == 0,
+        "order-service cannot take {rate} orders a second"
+    );
+    Ok(responses.accepted)
 }
 
 pub struct Percentiles {

@@ -78,6 +78,8 @@ enum Part {
     GatewayBacklog,
     /// The same gateway, with and without outliers
     GatewayLatency,
+    /// GATEWAY_RATE=20; a fifth of the orders fail
+    GatewayRate,
     /// Three replicas; half of the orders fail
     FailingOrders,
     /// The same; the gateway is down for a minute
@@ -286,6 +288,7 @@ async fn measure(part: Part, bench: &mut Bench) -> anyhow::Result<()> {
         Part::BusyAggregate => busy_aggregate::busy_aggregate(bench).await,
         Part::GatewayBacklog => gateway::gateway_backlog(bench).await,
         Part::GatewayLatency => gateway::gateway_latency(bench).await,
+        Part::GatewayRate => gateway::gateway_rate(bench).await,
         Part::FailingOrders => faults::failing_orders(bench).await,
         Part::GatewayOutage => faults::gateway_outage(bench).await,
         Part::Kill => faults::kill(bench).await,
