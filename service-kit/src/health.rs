@@ -13,6 +13,7 @@ pub const START: &str = "start";
 pub const STOP: &str = "stop";
 pub const REQUESTS: &str = "requests";
 pub const CONNECTIONS: &str = "connections for requests";
+pub const SIGNING_KEYS: &str = "signing keys";
 
 const TIMEOUT: Duration = Duration::from_secs(4);
 

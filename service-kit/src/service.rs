@@ -29,7 +29,7 @@ use crate::config::{self, Invocation, MigrateArgs, ServiceConfig, Switch};
 use crate::db::migrate::{migrate, migrate_command};
 use crate::db::pool::Pools;
 use crate::db::shrink::shrink_loop;
-use crate::health::check_health;
+use crate::health::{SIGNING_KEYS, check_health};
 use crate::http::WriteTasks;
 use crate::http::admin::{admin, public_readiness};
 use crate::http::auth::Issuer;
@@ -456,6 +456,10 @@ fn start_issuer(
         return Ok(None);
     };
     let issuer = Issuer::new(url.clone(), audience.clone(), config.oidc_jwks_url.clone())?;
+    // Without keys, this instance can serve nobody. If it were ready, a release with a mistyped
+    // issuer would replace the instances that work.
+    let reason = format!("none yet from the OIDC issuer {url}");
+    process.health().fail(SIGNING_KEYS, reason);
     process.supervise_loop("jwks", issuer.clone().refresh_loop(process.health()));
     Ok(Some(issuer))
 }

@@ -20,7 +20,7 @@ use sqlx::PgPool;
 use tokio::sync::Mutex;
 
 use crate::db::pool::is_writable;
-use crate::health::{CONNECTIONS, REQUESTS, START, STOP};
+use crate::health::{CONNECTIONS, REQUESTS, SIGNING_KEYS, START, STOP};
 use crate::telemetry::metrics;
 
 /// Health components.
@@ -124,6 +124,7 @@ fn readiness_failures(mut reasons: BTreeMap<String, String>) -> BTreeMap<String,
             SECOND_DATABASE,
             REQUESTS,
             CONNECTIONS,
+            SIGNING_KEYS,
         ]
         .contains(&component.as_str())
     });

@@ -11,6 +11,7 @@ use test_support::things::WAIT_TIMEOUT;
 use test_support::{Nats, Service, TEMPLATE, eventually, free_port, http_client};
 use tokio::net::TcpListener;
 
+use crate::issuer::Issuer;
 use crate::{put_parcel, start_template};
 
 /// Starts a service that exports its spans at once, and makes one span.
@@ -72,9 +73,8 @@ async fn the_api_tells_its_readiness_without_a_token_and_without_reasons() {
         (response.status().as_u16(), response.text().await.unwrap())
     };
     let nats = Nats::start().await.unwrap();
-    let issuer = ("OIDC_ISSUER", "http://127.0.0.1:1");
-    let audience = ("OIDC_AUDIENCE", "parcels");
-    let service = start_template(&nats, &[issuer, audience]).await;
+    let issuer = Issuer::start().await;
+    let service = issuer.start_service(&nats, &[]).await;
     eventually(WAIT_TIMEOUT, "the service is ready", async || {
         let response = http_client().get(service.url("/health/ready")).send();
         response.await?.error_for_status()
@@ -82,7 +82,7 @@ async fn the_api_tells_its_readiness_without_a_token_and_without_reasons() {
     .await;
     assert_eq!(get(&service, "/health/status").await.0, 401);
 
-    let unready = start_template(&nats, &[issuer, audience, UNREACHABLE_DATABASE]).await;
+    let unready = issuer.start_service(&nats, &[UNREACHABLE_DATABASE]).await;
     await_unhealthy(&unready, "database").await;
     assert_eq!(get(&unready, "/health/ready").await, (503, String::new()));
 }

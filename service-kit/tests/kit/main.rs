@@ -10,6 +10,7 @@ mod database;
 mod dates;
 mod health;
 mod hosted;
+mod issuer;
 mod json_body;
 mod output;
 mod settings;

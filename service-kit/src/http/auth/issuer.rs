@@ -14,6 +14,7 @@ use serde_json::Value;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
+use crate::health::SIGNING_KEYS;
 use crate::http::problem::Problem;
 use crate::http::refusals::Refusal;
 use crate::start::StartError;
@@ -109,13 +110,22 @@ impl Issuer {
         find().ok_or_else(|| invalid("unknown key"))
     }
 
-    /// Cached keys stay valid during an outage.
+    /// Fetches the keys again and again. The first keys make the instance ready.
+    ///
+    /// A later outage of the issuer does not make the instance unready, because the cached keys stay
+    /// valid, and because that outage would take all instances away at once.
     pub async fn refresh_loop(self: Arc<Self>, health: Health) {
         loop {
             let pause = sleep(MIN_REFRESH_INTERVAL);
             match self.fetch().await {
-                Ok(keys) => {
-                    self.keys.send_replace(keys);
+                // An empty list must not make the instance ready. Later such a list does replace the
+                // cached keys, because an issuer revokes a key by no longer listing it.
+                Ok(set) if set.keys.is_empty() && health.is_failing(SIGNING_KEYS) => {
+                    health.report_failure(COMPONENT, "its list of keys is empty", None);
+                }
+                Ok(set) => {
+                    self.keys.send_replace(set);
+                    health.recover(SIGNING_KEYS);
                     health.recover(COMPONENT);
                     let _ = timeout(REFRESH_INTERVAL, self.refresh.notified()).await;
                 }
