@@ -126,3 +126,14 @@ async fn a_later_outage_of_the_issuer_leaves_the_service_ready() {
     assert_eq!(ready.status, 200, "{ready:?}");
     assert_eq!(put_status(&service, &issuer.token(None, 0)).await, 201);
 }
+
+#[tokio::test]
+async fn the_issuers_clock_may_be_a_minute_ahead() {
+    let nats = Nats::start().await.unwrap();
+    let issuer = Issuer::start().await;
+    let service = issuer.start_service(&nats, &[]).await;
+    service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+
+    assert_eq!(put_status(&service, &issuer.token(None, 59)).await, 201);
+    assert_eq!(put_status(&service, &issuer.token(None, 100)).await, 401);
+}

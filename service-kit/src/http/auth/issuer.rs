@@ -82,7 +82,6 @@ impl Issuer {
         validation.set_audience(&[&self.audience]);
         validation.set_required_spec_claims(&["iss", "aud", "exp"]);
         validation.validate_nbf = true;
-        validation.leeway = 5; // seconds of clock skew
         Ok(decode(token, &key, &validation).map_err(invalid)?.claims)
     }
 
