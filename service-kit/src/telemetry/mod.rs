@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use outbox_core::telemetry::TRACE;
-use tracing::{Dispatch, Level};
+use tracing::{Dispatch, Level, Metadata};
 use tracing_appender::non_blocking::{NonBlocking, WorkerGuard};
 use tracing_subscriber::filter::{EnvFilter, ParseError, Targets, filter_fn};
 use tracing_subscriber::layer::SubscriberExt;
@@ -84,8 +84,20 @@ fn subscriber(
         .with(log)
         .with(exporter)
         .with(filter)
+        .with(filter_fn(without_payloads(&config.rust_log)))
         .into();
     Ok((subscriber, provider))
+}
+
+/// Returns a filter that caps the NATS client at the level `info`, unless `rust_log` names that crate.
+///
+/// At `debug` and `trace`, the client logs whole messages. Without the cap, `RUST_LOG=debug` would
+/// copy the payloads of events into the log, with any personal data in them. Adding the directive
+/// `async_nats=info` would not do, because that would also turn lines on under `RUST_LOG=error`.
+fn without_payloads(rust_log: &str) -> impl Fn(&Metadata<'_>) -> bool + use<> {
+    const NATS_CLIENT: &str = "async_nats";
+    let is_named = rust_log.contains(NATS_CLIENT);
+    move |line| is_named || *line.level() <= Level::INFO || !line.target().starts_with(NATS_CLIENT)
 }
 
 #[cfg(test)]

@@ -1,19 +1,25 @@
-//! No program logs a secret of its settings, even at the level `trace`, at which our dependencies
-//! log too. Each secret contains `MARKER`.
+//! No program logs a secret of its settings or the payload of an event, even at the level `trace`,
+//! at which our dependencies log too. Each secret contains `MARKER`.
 
 use anyhow::ensure;
+use base64::prelude::{BASE64_STANDARD, Engine};
 use e2e_tests::{MockGateway, Pair, Reply, Service};
 use reqwest::Url;
 use sqlx::PgPool;
 use test_support::outboxctl::{Ctl, published_outbox};
 use test_support::rows::run;
 use test_support::ui_server::UiServer;
-use test_support::{Nats, Postgres, eventually, http_client, private_folder};
+use test_support::{Nats, Postgres, await_rows, eventually, http_client, private_folder};
+use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
+use crate::support::http::{order_of, send};
 use crate::support::orders::paid;
 
 const MARKER: &str = "hunter2";
+
+/// Whoever names the NATS client gets payloads in the log, but must still get no login.
+const EVERYTHING: &str = "trace,async_nats=trace";
 
 fn with_login(url: &str, user: &str) -> String {
     let mut url: Url = url.parse().unwrap();
@@ -57,7 +63,7 @@ async fn programs_at_work_log_no_secret() {
     let pair = Pair::builder()
         .broker(nats)
         .databases(&orders, &payments)
-        .setting("RUST_LOG", "trace")
+        .setting("RUST_LOG", EVERYTHING)
         .setting("NATS_URL", &nats_url)
         .setting(
             "OTEL_EXPORTER_OTLP_ENDPOINT",
@@ -75,7 +81,7 @@ async fn programs_at_work_log_no_secret() {
 
     let ctl = Ctl::at(&orders, &nats_url)
         .with_peer(&payments)
-        .with_setting("RUST_LOG", "trace");
+        .with_setting("RUST_LOG", EVERYTHING);
     let audit = ctl.run(&["audit", "--losses"]).await;
     assert_eq!(audit.code, 0, "{audit:?}");
     assert_absent(MARKER, &(audit.out + &audit.err));
@@ -87,6 +93,58 @@ async fn programs_at_work_log_no_secret() {
         await_log(service, "the trace receiver takes no spans").await;
         await_log(service, "write operation: CONNECT").await;
         assert_absent(MARKER, &service.log());
+    }
+}
+
+#[tokio::test]
+async fn no_payload_and_no_bearer_token_is_logged_in_any_encoding() {
+    // Base64 encodes groups of three bytes. The marker has seven, so wherever this token is in a
+    // payload, one of its three markers begins with a group.
+    let token = MARKER.repeat(3);
+    let two_groups = &MARKER.as_bytes()[..6];
+    let encodings = [
+        MARKER.to_owned(),
+        BASE64_STANDARD.encode(two_groups),
+        format!("{two_groups:?}").replace(['[', ']'], ""),
+        two_groups
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect(),
+    ];
+    for (level, relay) in [("debug", "embedded"), ("trace", "cdc")] {
+        // The charge fails, so `OrderCreated` is parked, and remains the newest event.
+        let gateway = MockGateway::start(|_| Reply::Status(500)).await;
+        let pair = Pair::builder()
+            .own_servers()
+            .setting("RUST_LOG", level)
+            .setting("RELAY", relay)
+            .payment_setting("PAYMENT_GATEWAY_URL", gateway.url())
+            .start()
+            .await;
+        let mut order = order_of(Uuid::new_v4());
+        order["payment_method"] = token.clone().into();
+        let place = http_client().post(pair.orders[0].url("/orders"));
+        assert_eq!(
+            send(place.bearer_auth(&token).json(&order)).await.status,
+            201
+        );
+        await_rows(
+            &pair.payments_db,
+            "SELECT failures > 1 FROM parked_events",
+            &["t"],
+        )
+        .await;
+
+        // At a start, the reconciler reads the newest event back from the broker.
+        pair.orders[0].terminate(WAIT_TIMEOUT).await.unwrap();
+        pair.orders[0].restart().await.unwrap();
+        pair.orders[0].wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+        for service in [&pair.orders[0], &pair.payments[0]] {
+            await_log(service, &level.to_uppercase()).await;
+            for encoded in &encodings {
+                assert_absent(encoded, &service.log());
+            }
+        }
     }
 }
 
@@ -121,7 +179,7 @@ async fn no_kind_of_nats_login_is_logged() {
         vec![("NATS_CREDS", &creds)],
     ] {
         let mut settings = vec![
-            ("RUST_LOG", "trace"),
+            ("RUST_LOG", EVERYTHING),
             ("DATABASE_URL", &database),
             ("NATS_URL", nats.url()),
         ];
@@ -153,7 +211,7 @@ async fn a_database_url_that_is_refused_is_not_logged() {
         // The password has an unescaped `?`, so its rest looks like a parameter.
         format!("postgres://shop:12?{MARKER}@localhost/shop"),
     ] {
-        let settings = [("RUST_LOG", "trace"), ("DATABASE_URL", &url)];
+        let settings = [("RUST_LOG", EVERYTHING), ("DATABASE_URL", &url)];
         let service = Service::start("order-service", &settings).await.unwrap();
         await_log(&service, "order-service: DATABASE_URL: ").await;
         assert_absent(MARKER, &service.log());
