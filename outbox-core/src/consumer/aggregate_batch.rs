@@ -84,7 +84,7 @@ impl AggregateBatches {
         }));
         if let Err(error) = result.await {
             tracing::debug!(
-                ?error,
+                %error,
                 aggregate_id = first.event.aggregate.key,
                 "a batch failed; its events are applied singly"
             );

@@ -166,7 +166,7 @@ impl FailurePolicy {
 /// Decides what becomes of an event that has no handler and could not be committed. Only the inbox
 /// can have failed, so the event is postponed, and no failure is counted.
 pub(super) fn on_inbox_failure(in_flight: &InFlight, error: &HandlerError) -> Obstacle {
-    log_failure(in_flight, 0, &format!("{error:?}"));
+    log_failure(in_flight, 0, &error.to_string());
     Obstacle::Postpone(MAX_PAUSE)
 }
 

@@ -327,20 +327,20 @@ impl Processor {
         if called.in_flight.is_retry() {
             return self.commit_alone(called, LOCK_TIMEOUT).await;
         }
-        match self.commits.submit(called.clone()).await {
-            Ok(step) => Ok(step),
-            Err(BatchError::Alone(error)) => Err(error),
-            // The error does not say which event has caused it. Each event therefore commits again
-            // alone, so that only the event at fault is charged with a failure.
-            Err(error @ (BatchError::Shared(_) | BatchError::Panicked)) => {
-                tracing::debug!(
-                    ?error,
-                    "a shared commit failed; the event gets its own transaction"
-                );
-                self.commit_alone(called, LOCK_TIMEOUT_AFTER_SHARED_COMMIT)
-                    .await
-            }
-        }
+        let error = match self.commits.submit(called.clone()).await {
+            Ok(step) => return Ok(step),
+            Err(BatchError::Alone(error)) => return Err(error),
+            Err(BatchError::Shared(error)) => error.to_string(),
+            Err(error @ BatchError::Panicked) => error.to_string(),
+        };
+        // The error does not say which event has caused it. Each event therefore commits again
+        // alone, so that only the event at fault is charged with a failure.
+        tracing::debug!(
+            error,
+            "a shared commit failed; the event gets its own transaction"
+        );
+        self.commit_alone(called, LOCK_TIMEOUT_AFTER_SHARED_COMMIT)
+            .await
     }
 
     async fn commit_alone(

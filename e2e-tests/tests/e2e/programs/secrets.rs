@@ -148,6 +148,28 @@ async fn no_payload_and_no_bearer_token_is_logged_in_any_encoding() {
     }
 }
 
+/// PostgreSQL's error has the whole row as a detail, which the error's `Debug` form would print.
+#[tokio::test]
+async fn a_row_that_the_database_refuses_is_not_logged() {
+    let pair = Pair::builder()
+        .payment_setting("RUST_LOG", "debug")
+        .start()
+        .await;
+    let service = &pair.payments[0];
+    // The events of a backlog share their commits.
+    service.terminate(WAIT_TIMEOUT).await.unwrap();
+    run(&pair.payments_db, "ALTER TABLE payments ADD CHECK (false)").await;
+    let customer = Uuid::new_v4();
+    for _ in 0..50 {
+        pair.api.place(customer, 100, "EUR").await.unwrap();
+    }
+    service.restart().await.unwrap();
+
+    await_log(service, "a shared commit failed").await;
+    await_log(service, "the handler failed").await;
+    assert_absent(&customer.to_string(), &service.log());
+}
+
 #[tokio::test]
 async fn no_kind_of_nats_login_is_logged() {
     let folder = private_folder("logins").unwrap();
