@@ -160,8 +160,9 @@ services:
       DATABASE_URL: postgres://payment_service:payment-secret@postgres/payments
       PEER_DATABASE_URL: postgres://order_service:order-secret@postgres/orders
 
-  # Optional, about five orders a second: docker compose up --wait --force-recreate traffic
+  # Optional, about five orders a second: docker compose up --wait --no-deps --force-recreate traffic
   # A plain `docker compose down` removes the network but not this container, which can then only be recreated.
+  # Without --no-deps, compose would also recreate an order-service that you have started with a setting such as RELAY=cdc.
   traffic:
     image: nats:2.15-alpine # for its shell and its wget, without another download
     profiles: [traffic]
@@ -196,7 +197,7 @@ services:
           -d '{"customer_id":"0197a5c0-0000-7000-8000-000000000009","total":{"amount":12500,"currency":"EUR"}}'
 
         # Or start steady traffic:
-        docker compose up --wait --force-recreate traffic
+        docker compose up --wait --no-deps --force-recreate traffic
     ports:
       - 127.0.0.1:${UI_PORT:-8000}:8000
     healthcheck: { <<: *probe, test: [CMD, outboxctl, serve, --health-check] }
