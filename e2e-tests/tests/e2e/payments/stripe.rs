@@ -29,6 +29,7 @@ pub struct StripeAccount {
     url: String,
     pub key: String,
     local: Option<LocalStripe>,
+    http: reqwest::Client,
 }
 
 impl StripeAccount {
@@ -41,10 +42,14 @@ impl StripeAccount {
             key.starts_with("sk_test_"),
             "STRIPE_TEST_KEY must be a key of test mode"
         );
+        // `http_client` trusts no certificate and uses no proxy, so it could not reach Stripe.
+        let _ = async_nats::rustls::crypto::aws_lc_rs::default_provider().install_default();
+        let http = reqwest::Client::builder().timeout(WAIT_TIMEOUT);
         Self {
             url,
             key,
             local: None,
+            http: http.build().unwrap(),
         }
     }
 
@@ -54,6 +59,7 @@ impl StripeAccount {
             url: local.url().to_owned(),
             key: "sk_test_local".to_owned(),
             local: Some(local),
+            http: http_client(),
         }
     }
 
@@ -75,15 +81,13 @@ impl StripeAccount {
     }
 
     async fn post(&self, path: &str, form: String) -> Value {
-        let request = http_client()
-            .post(format!("{}/v1/{path}", self.url))
-            .body(form);
+        let request = self.http.post(format!("{}/v1/{path}", self.url)).body(form);
         self.send(request.header("content-type", "application/x-www-form-urlencoded"))
             .await
     }
 
     async fn read(&self, path: &str) -> Value {
-        self.send(http_client().get(format!("{}/v1/{path}", self.url)))
+        self.send(self.http.get(format!("{}/v1/{path}", self.url)))
             .await
     }
 
