@@ -34,6 +34,28 @@ apps=$(printf '%s\n' "$manifests" | sed -n 's/^    app: //p' | sort -u | paste -
 
 kube() { kubectl ${namespace:+--namespace "$namespace"} "$@"; }
 
+errors=$(mktemp)
+trap 'rm -f "$errors"' EXIT
+
+# Runs a command, and repeats it for about a minute while it fails, so that a restart of the API server does not end the
+# release. A passed progress deadline, and an object that is missing or invalid, end the release at once.
+retry() {
+  for delay in 1 2 4 8 16 32 none; do
+    if output=$("$@" 2>"$errors"); then
+      cat "$errors" >&2
+      printf '%s\n' "$output"
+      return
+    fi
+    cat "$errors" >&2
+    if [ "$delay" = none ] || grep -q -E 'progress deadline|NotFound|is invalid' "$errors"; then
+      echo "the release has stopped; see docs/runbook.md#a-release-does-not-finish" >&2
+      return 1
+    fi
+    echo "trying again in $delay s" >&2
+    sleep "$delay"
+  done
+}
+
 # Applies the objects whose label `release-step` fits, and prints their names.
 apply() { printf '%s\n' "$manifests" | kube apply --filename - --selector "$1" --output name; }
 
@@ -76,7 +98,7 @@ wait_for_job() {
   echo "waiting for $1"
   # This ends, because the Job has a deadline.
   while :; do
-    conditions=$(kube get "$1" --output 'jsonpath={.status.conditions[?(@.status=="True")].type}')
+    conditions=$(retry kube get "$1" --output 'jsonpath={.status.conditions[?(@.status=="True")].type}')
     case $conditions in
       *Complete*) return ;;
       *Failed*)
@@ -93,7 +115,7 @@ wait_for_rollout() {
   echo "waiting for $1"
   # This ends, because kubectl fails when the Deployment has passed its progress deadline.
   while :; do
-    status=$(kube rollout status "$1" --watch=false)
+    status=$(retry kube rollout status "$1" --watch=false)
     case $status in
       *"successfully rolled out"*) break ;;
     esac
@@ -104,17 +126,17 @@ wait_for_rollout() {
 
 # A pod whose secret is missing would wait without a word.
 for secret in $(printf '%s\n' "$manifests" | sed -n 's/^          secretName: //p' | sort -u); do
-  kube get secret "$secret" >/dev/null
+  retry kube get secret "$secret" >/dev/null
 done
 
 explained_at=$(date +%s)
-apply release-step=prepare
-jobs=$(apply release-step=migrate)
+retry apply release-step=prepare
+jobs=$(retry apply release-step=migrate)
 for job in $jobs; do
   wait_for_job "$job"
 done
 
-objects=$(apply '!release-step')
+objects=$(retry apply '!release-step')
 for object in $objects; do
   case $object in
     deployment.apps/*) wait_for_rollout "$object" ;;
