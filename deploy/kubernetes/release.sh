@@ -65,12 +65,14 @@ explain_pod() {
   {
     kube get pod "$1" --output 'jsonpath={range .status..waiting}{.reason} {.message}{"\n"}{end}'
     kube get events --field-selector "type=Warning,involvedObject.name=$1" --no-headers --output custom-columns=:message
-    kube logs "$1" --tail 3 --request-timeout 5s
+    kube logs "$1" --all-containers --ignore-errors --tail 3 --request-timeout 5s
   } 2>/dev/null | sed 's/^/    /'
 }
 
 # Explains each pod that the release may be waiting for. A pod that is shutting down is unready too, and is left out.
 explain_wait() {
+  # If a quota or a policy refuses a pod, there is no pod to ask. These events may be from an earlier release, so they come first.
+  kube get events --field-selector reason=FailedCreate --ignore-not-found --no-headers --sort-by .lastTimestamp | tail -n 3
   kube get pods --selector "${apps:+app in ($apps),}part in (migration,service,relay,tools)" \
     --field-selector status.phase!=Succeeded,status.phase!=Failed --no-headers \
     --output 'custom-columns=:metadata.name,:status.conditions[?(@.type=="Ready")].status,:metadata.deletionTimestamp' |
@@ -79,8 +81,6 @@ explain_wait() {
         explain_pod "$pod"
       fi
     done
-  # If a quota or a policy refuses a pod, there is no pod to ask.
-  kube get events --field-selector reason=FailedCreate --ignore-not-found
   echo "still waiting; if this goes on, see docs/runbook.md#a-release-does-not-finish"
 }
 
