@@ -12,6 +12,7 @@ use outbox_core::{EventContext, Outbox, with_db_timeout};
 use service_kit::config::ServiceConfig;
 use service_kit::http::Caller;
 use service_kit::{ConnectionSettings, StartError};
+use sqlx::Connection;
 use sqlx::postgres::PgPoolOptions;
 use uuid::Uuid;
 
@@ -52,9 +53,18 @@ pub async fn run(config: &ServiceConfig, options: &Options) -> Result<ExitCode, 
 /// Returns the rest of a sentence that begins with "order 42".
 async fn cancel(database: ConnectionSettings, options: &Options) -> Result<String, OrderError> {
     // A single connection fails at once and says why, whereas a pool would only time out.
-    let order = store::find(&mut database.connect().await?, options.order_id)
+    database.connect().await?.close().await?;
+    let outbox = Outbox::new(database.pool(PgPoolOptions::new()));
+    // The correlation id shows in the order's events that the customer has not asked for this.
+    let context = EventContext::new(format!("operator-cancel-{}", options.order_id));
+
+    // Even a dry run reads through `begin`, which waits for the repair after a restore. Until that
+    // repair, the order may be missing, or may be pending although the customer has paid.
+    let mut tx = outbox.begin(&context).await?;
+    let order = store::find(&mut *tx, options.order_id)
         .await?
         .ok_or(OrderError::NotFound)?;
+    tx.commit().await?;
     let status = match order.status {
         Status::Pending => "pending",
         Status::Paid => "paid",
@@ -68,11 +78,8 @@ async fn cancel(database: ConnectionSettings, options: &Options) -> Result<Strin
         ));
     }
 
-    let outbox = Outbox::new(database.pool(PgPoolOptions::new()));
     // A caller without an id may access every order, as anybody with the database's URL can.
     let operator = Caller::new(None);
-    // The correlation id shows in the order's events that the customer has not asked for this.
-    let context = EventContext::new(format!("operator-cancel-{}", order.id));
     cancel_order(&outbox, order.id, operator, &context).await?;
     Ok("is now cancelled. payment-service will refund any charge.".to_owned())
 }

@@ -3,7 +3,7 @@
 use e2e_tests::Pair;
 use sqlx::PgPool;
 use test_support::outboxctl::{CtlOutput, capture};
-use test_support::{await_rows, new_database, program};
+use test_support::{Postgres, await_rows, new_database, program};
 use tokio::process::Command;
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -80,10 +80,31 @@ async fn a_cancellation_is_refused_until_a_restarted_database_is_reconciled() {
 }
 
 #[tokio::test]
+async fn an_order_that_a_restore_has_lost_is_not_called_unknown_before_the_repair() {
+    let pair = Pair::start().await;
+    let url = &pair.orders_url;
+    let postgres = Postgres::shared().await.unwrap();
+    let backup = postgres.save_database(url).await.unwrap();
+    let order = pair.place_with_retries(100).await;
+    pair.await_status(order, "paid").await;
+    pair.orders[0].kill().await.unwrap();
+    postgres.restore_database(&backup).await.unwrap();
+
+    let (dry_run, real) = tokio::join!(cancel(url, order, &[]), cancel(url, order, &["--yes"]));
+
+    assert_one_line(dry_run, 1, "not reconciled");
+    assert_one_line(real, 1, "not reconciled");
+}
+
+#[tokio::test]
 async fn a_cancellation_does_not_migrate_a_wrong_database() {
     let url = new_database("empty").await.unwrap();
 
-    assert_one_line(cancel(&url, Uuid::nil(), &["--yes"]).await, 1, "orders");
+    assert_one_line(
+        cancel(&url, Uuid::nil(), &["--yes"]).await,
+        1,
+        "outbox_check_write",
+    );
 
     let tables = "SELECT tablename FROM pg_tables WHERE schemaname = 'public'";
     await_rows(&PgPool::connect(&url).await.unwrap(), tables, &[]).await;
