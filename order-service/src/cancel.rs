@@ -74,12 +74,12 @@ async fn cancel(database: ConnectionSettings, options: &Options) -> Result<Strin
     };
     if !options.yes {
         return Ok(format!(
-            "is {status}. Nothing was changed. Add --yes to cancel the order and refund any charge."
+            "is {status}. Nothing was changed. Add --yes to cancel the order and refund its payment, if it has one."
         ));
     }
 
     // A caller without an id may access every order, as anybody with the database's URL can.
     let operator = Caller::new(None);
     cancel_order(&outbox, order.id, operator, &context).await?;
-    Ok("is now cancelled. payment-service will refund any charge.".to_owned())
+    Ok("is now cancelled. payment-service will refund its payment, if it has one.".to_owned())
 }

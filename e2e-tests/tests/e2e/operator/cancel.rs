@@ -57,7 +57,8 @@ async fn an_operator_cancels_an_order_once_and_only_with_yes() {
     }
     await_rows(&pair.orders_db, CANCELLATIONS, &["0"]).await;
 
-    assert_one_line(cancel(url, order, &["--yes"]).await, 0, "now cancelled");
+    let promise = "now cancelled. payment-service will refund its payment, if it has one";
+    assert_one_line(cancel(url, order, &["--yes"]).await, 0, promise);
     let refunded = pair.await_status(order, "refunded").await;
 
     assert_one_line(cancel(url, order, &["--yes"]).await, 0, "already refunded");
