@@ -196,7 +196,9 @@ impl OutboxStream {
         if let Some(max_bytes) = wanted.max_bytes
             && (1..max_bytes).contains(&actual.max_bytes)
         {
-            flags.push(format!("--max-bytes {max_bytes}"));
+            // The CLI refuses a number of bytes from 2 GiB on, and reads "MB" as MiB.
+            let mebibytes = max_bytes.unsigned_abs().div_ceil(1024 * 1024);
+            flags.push(format!("--max-bytes {mebibytes}MB"));
         }
         if actual.duplicate_window < wanted.duplicate_window {
             flags.push(format!("--dupe-window {:?}", wanted.duplicate_window));

@@ -216,7 +216,7 @@ async fn a_deploy_that_changes_the_stream_settings_publishes_and_warns_of_the_ra
         ("STREAM_DUPLICATE_WINDOW", "10m"),
         ("STREAM_REPLICAS", "3"),
     ];
-    let advice = "nats stream edit PARCELS --max-age 2592000s --max-bytes 2000000 --dupe-window 600s --replicas 3";
+    let advice = "nats stream edit PARCELS --max-age 2592000s --max-bytes 2MB --dupe-window 600s --replicas 3";
     let lowered = [
         ("STREAM_MAX_AGE", "1d"),
         ("STREAM_MAX_BYTES", "500000"),
