@@ -23,7 +23,7 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
  && cp $services outbox-relay outboxctl /programs
 
 # No shell, no package manager, and an unprivileged user.
-FROM gcr.io/distroless/cc-debian12:nonroot
+FROM gcr.io/distroless/cc-debian13:nonroot
 COPY --from=build /programs /usr/local/bin
 ENV LOG_FORMAT=json
 # The default, 127.0.0.1, could be reached only from within the container.
