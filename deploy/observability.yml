@@ -5,7 +5,7 @@
 
 services:
   prometheus:
-    image: prom/prometheus:v3.5.0
+    image: prom/prometheus:v3.13.2
     profiles: [observability]
     restart: unless-stopped
     volumes:
@@ -15,7 +15,7 @@ services:
       - 127.0.0.1:${PROMETHEUS_PORT:-9090}:9090
 
   grafana:
-    image: grafana/grafana:12.0.0
+    image: grafana/grafana:12.4.9
     profiles: [observability]
     restart: unless-stopped
     environment:
@@ -33,11 +33,9 @@ services:
       - 127.0.0.1:${GRAFANA_PORT:-3000}:3000
 
   jaeger:
-    image: jaegertracing/jaeger:2.5.0
+    image: jaegertracing/jaeger:2.20.0 # before you update, check that Grafana still shows traces: later versions drop routes of the API
     profiles: [observability]
     restart: unless-stopped
-    # By default it listens inside its own container only.
-    command: [--set, "receivers.otlp.protocols.http.endpoint=0.0.0.0:4318"]
     ports:
       - 127.0.0.1:${JAEGER_PORT:-16686}:16686
 
