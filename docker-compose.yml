@@ -4,7 +4,7 @@
 # With RELAY=cdc, the relays read the WAL (docs/cdc.md). Ports are open to this machine only, and the passwords are for
 # development.
 
-include: [deploy/observability.yml] # only with --profile observability
+include: [deploy/compose.observability.yml] # only with --profile observability
 
 x-program: &program
   # All programs, not optimised. `ui` builds it, so run `docker compose build` before starting another one alone.

@@ -17,5 +17,5 @@ updates:
     directory: /
     schedule: { interval: weekly }
   - package-ecosystem: docker-compose
-    directory: /
+    directories: [/, /deploy] # Dependabot reads only the files there that have "compose" in their name
     schedule: { interval: weekly }

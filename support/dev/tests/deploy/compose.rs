@@ -6,7 +6,7 @@ use test_support::workspace;
 fn every_bind_mount_has_a_label_for_selinux() -> anyhow::Result<()> {
     for path in [
         "docker-compose.yml",
-        "deploy/observability.yml",
+        "deploy/compose.observability.yml",
         "support/dev/skeleton/docker-compose.yml",
         "support/devkit/src/compose.rs",
     ] {
