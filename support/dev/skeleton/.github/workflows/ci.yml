@@ -13,7 +13,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
       # If the library's repository is private, create the secret LIBRARY_CREDENTIALS with a token that may read that
       # repository, such as https://ci:TOKEN@git.example. The job then fetches over HTTPS, also in place of SSH.
       - name: Log in to the library's host
@@ -24,7 +24,7 @@ jobs:
           echo "$CREDENTIALS" >~/.git-credentials
           git config --global credential.helper store
           git config --global "url.https://${CREDENTIALS##*@}/.insteadOf" "ssh://git@${CREDENTIALS##*@}/"
-      - uses: Swatinem/rust-cache@v2
+      - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
       - run: cargo fmt --all --check
       - run: cargo clippy --workspace --all-targets --locked -- -D warnings
       - run: cargo dev sqlx --check
