@@ -14,6 +14,8 @@ jobs:
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
       # If the library's repository is private, create the secret LIBRARY_CREDENTIALS with a token that may read that
       # repository, such as https://ci:TOKEN@git.example. The job then fetches over HTTPS, also in place of SSH.
       - name: Log in to the library's host
