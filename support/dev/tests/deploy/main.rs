@@ -8,6 +8,7 @@ mod manifests;
 mod permissions;
 mod roles;
 mod settings;
+mod skeleton;
 mod upgrade;
 
 use std::time::Duration;
