@@ -28,6 +28,8 @@ enum Victim {
 /// The repetition that a crash must cause. Other interrupted work may repeat too.
 #[derive(Clone, Copy, PartialEq)]
 enum Repeat {
+    /// No repetition is certain, so the test checks only the guarantees. For example, a message
+    /// without an ack may never have left the process, and the stream then has no duplicate.
     Anything,
     /// A client's retry returns the original order.
     Replayed,
@@ -233,7 +235,7 @@ crashes! {
     a_change_without_its_event_is_rolled_back:
         OrderService at "order.after_insert", again Anything;
     #[ignore = "long drill"]
-    an_uncommitted_change_and_event_are_rolled_back:
+    a_crash_before_the_commit_never_separates_change_and_event:
         OrderService at "outbox.after_append", again Anything;
     #[ignore = "long drill"]
     an_event_whose_relay_was_never_woken_is_published:
@@ -241,10 +243,10 @@ crashes! {
     #[ignore = "long drill"]
     an_unanswered_order_is_found_by_its_key:
         OrderService at "order.after_commit", again Replayed;
-    a_dead_relays_claim_is_published_after_its_lease:
+    a_dead_relays_claim_is_published:
         OrderService at "relay.after_claim", again Anything;
     #[ignore = "long drill"]
-    an_event_sent_without_an_ack_is_sent_again:
+    an_event_sent_without_an_ack_takes_effect_once:
         OrderService at "relay.after_publish", again Anything;
     an_acknowledged_and_unmarked_event_is_sent_again:
         OrderService at "relay.after_ack", again Published;
@@ -277,7 +279,7 @@ crashes! {
     an_unacknowledged_effect_is_a_duplicate_when_redelivered:
         PaymentService at "consumer.after_commit", again Delivered;
     #[ignore = "long drill"]
-    an_acknowledged_message_is_done:
+    an_acknowledged_message_takes_effect_once:
         PaymentService at "consumer.after_acknowledge", again Anything;
     #[ignore = "long drill"]
     orders_consumer_dies_between_commit_and_acknowledgement:
