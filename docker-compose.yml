@@ -60,7 +60,8 @@ services:
     #
     # scram_iterations is for a laptop only, because it makes a stolen hash easier to crack. Remove it before you give this
     # server a real password. With the default of 4096, each login takes an unoptimised program so long that a burst of
-    # requests times out before the pool has filled.
+    # requests times out before the pool has filled. After you have changed or removed the setting, the next start sets each
+    # service's password again, to the one that the container `databases` has below. So write a real password there too.
     command: [-c, wal_level=logical, -c, scram_iterations=64]
     environment:
       POSTGRES_PASSWORD: postgres
