@@ -292,9 +292,20 @@ impl Envelope {
         })
         .map_err(|source| WireError::Payload {
             event_type: self.event_type.clone(),
-            source,
+            source: without_quoted_string(source),
         })
     }
+}
+
+/// Removes the string that serde quotes where it has expected something else, because the error
+/// goes into the log. If a producer has encoded its JSON twice, that string is the whole payload.
+fn without_quoted_string(error: serde_json::Error) -> serde_json::Error {
+    if let Some((problem, rest)) = error.to_string().split_once(": string \"")
+        && let Some((_quoted, expected)) = rest.rsplit_once("\", expected ")
+    {
+        return serde::de::Error::custom(format!("{problem}: string, expected {expected}"));
+    }
+    error
 }
 
 /// The attributes and the data of a message in either mode, before the attributes are checked.

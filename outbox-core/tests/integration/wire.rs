@@ -1,5 +1,7 @@
 //! The wire form of events, seen from outside the crate.
 
+use std::collections::BTreeMap;
+
 use outbox_core::nats::WireError;
 use outbox_core::{Envelope, EventContext, testing};
 use serde_json::json;
@@ -92,4 +94,17 @@ fn malformed_attributes_are_refused_one_by_one() {
         let error = Envelope::read(&message).unwrap_err().to_string();
         assert_eq!(error, format!("header {name} is {problem}"), "{value}");
     }
+}
+
+#[test]
+fn the_error_for_a_payload_that_is_encoded_twice_does_not_quote_it() {
+    let twice = ThingHappened(r#"{"card":"secret"}"#.into());
+    let event = testing::envelope(42, 1, &twice).unwrap();
+
+    let error = event.payload::<BTreeMap<String, String>>(1).unwrap_err();
+
+    assert_eq!(
+        error.to_string(),
+        "payload is not a valid ThingHappened: invalid type: string, expected a map at line 1 column 23"
+    );
 }
