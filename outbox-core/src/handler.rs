@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::time::timeout;
+use tracing::{Instrument, Span};
 
 use crate::consumer::database_epoch::{EarlierCalls, EpochSource};
 use crate::db::DbErrorClass;
@@ -32,6 +33,9 @@ pub struct Received<E> {
     /// What `earlier_calls` needs for its answer. `None` unless the consumer gives the event to an
     /// [`ExternalHandler`].
     pub(crate) epochs: Option<EpochSource>,
+    /// The event's span. `handle` usually runs in the task of a shared transaction, which belongs to
+    /// no single event, so whoever calls `handle` enters this span.
+    pub(crate) span: Span,
 }
 
 impl<E> Received<E> {
@@ -41,6 +45,7 @@ impl<E> Received<E> {
             envelope,
             data,
             epochs: None,
+            span: Span::none(),
         }
     }
 
@@ -137,7 +142,8 @@ pub trait Handler<E: Sync>: Send + Sync + 'static {
     ///
     /// Override this function if you want one statement for all the events. If you append events,
     /// call [`Transaction::with_context`] with the consumed event's context before each append, so
-    /// that each new event names the right cause.
+    /// that each new event names the right cause. Your function works for several events at once, so
+    /// its log lines and spans belong to none of them: add the ids that you need to each line.
     ///
     /// If the batch fails, the consumer gives each event to `handle` in a transaction of its own,
     /// so that one bad event does not fail the others.
@@ -148,11 +154,9 @@ pub trait Handler<E: Sync>: Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), HandlerError>> + Send {
         async move {
             for event in events {
-                timeout(
-                    SHARED_TIMEOUT,
-                    self.handle(tx.with_context(&event.envelope.context), event),
-                )
-                .await??;
+                tx.with_context(&event.envelope.context);
+                let handle = async { self.handle(tx, event).await };
+                timeout(SHARED_TIMEOUT, handle.instrument(event.span.clone())).await??;
                 ensure_open(tx)?;
             }
             Ok(())
@@ -243,11 +247,9 @@ pub trait ExternalHandler<E: Sync>: Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), HandlerError>> + Send {
         async move {
             for (event, output) in events {
-                timeout(
-                    SHARED_TIMEOUT,
-                    self.handle(tx.with_context(&event.envelope.context), event, output),
-                )
-                .await??;
+                tx.with_context(&event.envelope.context);
+                let handle = async { self.handle(tx, event, output).await };
+                timeout(SHARED_TIMEOUT, handle.instrument(event.span.clone())).await??;
                 ensure_open(tx)?;
             }
             Ok(())

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use sqlx::{PgConnection, Row};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
 
 use super::commit::{Committer, LOCK_TIMEOUT};
 use super::counters::count_outcome;
@@ -168,7 +169,7 @@ impl AggregateBatches {
         .await?;
         let started_at = Instant::now();
         let mut applied = 0;
-        for (in_flight, state) in std::iter::zip(&batch, states) {
+        for (in_flight, state) in std::iter::zip(&mut batch, states) {
             let is_done = matches!(state.verdict(&in_flight.event), Verdict::AlreadyDone(_));
             if is_done
                 || handlers.leaves_to_others(&in_flight.event, &state)
@@ -176,12 +177,20 @@ impl AggregateBatches {
             {
                 break;
             }
+            // The span starts only now, because a batch may read many events that it does not apply.
+            if in_flight.is_unclaimed()
+                && let Some(unclaimed) = Arc::get_mut(in_flight)
+            {
+                unclaimed.start_span(consumer, outbox.trace_link);
+            }
             if let Some(route) = handlers.find(&in_flight.event) {
-                let decoded = route
-                    .handler
-                    .call(Arc::clone(&in_flight.event), None)
-                    .await?;
-                route.handler.handle(&mut tx, vec![&decoded], true).await?;
+                let run_handler = async {
+                    let event = Arc::clone(&in_flight.event);
+                    let decoded = route.handler.call(event, None).await?;
+                    route.handler.handle(&mut tx, vec![&decoded], true).await
+                };
+                // This is the task of the first event, whose ids the handler would otherwise log.
+                run_handler.instrument(in_flight.span.clone()).await?;
             }
             applied += 1;
         }

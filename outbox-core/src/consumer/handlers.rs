@@ -16,6 +16,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
+use tracing::{Instrument, Span};
 use uuid::Uuid;
 
 use super::database_epoch::EpochSource;
@@ -317,6 +318,7 @@ impl<E: DomainEvent + DeserializeOwned + Send + Sync + 'static, H: ExternalHandl
                 envelope,
                 data,
                 epochs,
+                span: Span::current(),
             };
             let output = self.0.call(&event).await?;
             Ok(Arc::new((event, output)) as CallResult)
@@ -339,9 +341,9 @@ impl<E: DomainEvent + DeserializeOwned + Send + Sync + 'static, H: ExternalHandl
             tx.context = None;
             match &*events.ok_or("the event was decoded for another handler")? {
                 [(event, output)] if !is_shared => {
-                    self.0
-                        .handle(tx.with_context(&event.envelope.context), event, output)
-                        .await?
+                    tx.with_context(&event.envelope.context);
+                    let handle = async { self.0.handle(tx, event, output).await };
+                    handle.instrument(event.span.clone()).await?
                 }
                 events => self.0.handle_batch(tx, events).await?,
             }

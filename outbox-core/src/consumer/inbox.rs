@@ -14,6 +14,7 @@ use std::time::Duration;
 use sqlx::postgres::PgArguments;
 use sqlx::query::Query;
 use sqlx::{FromRow, PgConnection, PgExecutor, Postgres, Row};
+use tracing::Span;
 use uuid::Uuid;
 
 use super::step::Outcome;
@@ -21,6 +22,7 @@ use crate::db::lease::Lease;
 use crate::db::{Timestamp, column};
 use crate::event::{CAUSED_BY_MESSAGE, Envelope, WireMessage};
 use crate::outbox::derived;
+use crate::telemetry::trace::TraceLink;
 
 /// An event that this process is working on, together with the message that carried the event.
 #[derive(Debug)]
@@ -32,6 +34,8 @@ pub struct InFlight {
     /// Set if the transaction of an earlier event of the same aggregate has also applied or parked
     /// this event: see `aggregate_batch`.
     pub batch_outcome: OnceLock<Outcome>,
+    /// The span in which the event's handler runs, and from which its log lines get their ids.
+    pub span: Span,
 }
 
 impl InFlight {
@@ -48,7 +52,12 @@ impl InFlight {
             event: Arc::new(event),
             parked,
             batch_outcome: OnceLock::new(),
+            span: Span::none(),
         }
+    }
+
+    pub fn start_span(&mut self, consumer: &str, trace_link: TraceLink) {
+        self.span = trace_link.process(consumer, Arc::make_mut(&mut self.event));
     }
 
     /// Returns how often the event has failed, and how long ago it was parked. All values are zero
@@ -63,6 +72,12 @@ impl InFlight {
     /// The lease on a parked event. A message from the broker has none.
     pub fn lease(&self) -> Option<&Lease> {
         self.parked.as_ref()?.lease.as_deref()
+    }
+
+    /// Returns true if an aggregate batch has read the event from `parked_events`. Such an event has
+    /// no task of its own.
+    pub fn is_unclaimed(&self) -> bool {
+        self.parked.is_some() && self.lease().is_none()
     }
 
     pub fn is_retry(&self) -> bool {

@@ -118,7 +118,7 @@ impl Processor {
     ) -> BoxFuture<'static, Result<Outcome, ConsumerError>> {
         let this = Arc::clone(self);
         message.set_ordered(self.subscription.is_ordered);
-        let mut event = match Envelope::read(&message) {
+        let event = match Envelope::read(&message) {
             Ok(event) => event,
             Err(error) => {
                 let reason = error.to_string();
@@ -127,11 +127,10 @@ impl Processor {
                 });
             }
         };
-        let consumer = self.consumer();
-        let span = self.outbox().trace_link.process(consumer, &mut event);
-        let ticket = self
-            .lines
-            .join(InFlight::new(consumer, message, event, parked));
+        let mut in_flight = InFlight::new(self.consumer(), message, event, parked);
+        in_flight.start_span(self.consumer(), self.outbox().trace_link);
+        let span = in_flight.span.clone();
+        let ticket = self.lines.join(in_flight);
         Box::pin(async move {
             ticket.wait().await;
             this.process(&ticket.in_flight).instrument(span).await

@@ -67,7 +67,9 @@ impl Health {
         }
         self.update(component, reason.into(), |failure| {
             if !failure.is_logged && failure.started_at.elapsed() >= GRACE_PERIOD {
+                // The line is about the component, so it gets no ids from the current span.
                 tracing::warn!(
+                    parent: None,
                     reason = failure.reason,
                     "{component} fails; the process tries again until it succeeds"
                 );
@@ -85,6 +87,7 @@ impl Health {
         }) = lock(&self.failures).remove(component)
         {
             tracing::info!(
+                parent: None,
                 failed_seconds = started_at.elapsed().as_secs_f64(),
                 "{component} succeeds again"
             );

@@ -7,4 +7,6 @@ pub mod metric;
 pub(crate) mod trace;
 
 pub use self::health::{Health, error_chain};
+#[doc(hidden)]
+pub use self::trace::may_export_spans;
 pub use self::trace::{TRACE, TraceLink};
