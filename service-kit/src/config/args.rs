@@ -252,8 +252,9 @@ pub struct ProcessArgs {
     #[arg(long, env, default_value = "pretty")]
     pub log_format: LogFormat,
     /// Which lines are logged: a default level, and a level for each module that should differ.
-    /// async_nats stays at info or quieter unless you name it, because at debug and trace it logs
-    /// the payloads of events.
+    /// Without a default level, warnings and errors are logged. async_nats stays at info or quieter
+    /// unless you name it with debug or trace, because at those levels it logs the payloads of
+    /// events.
     #[arg(
         long,
         env,

@@ -57,7 +57,9 @@ fn subscriber(
     let spans = format!("{TRACE}={}", if export.is_some() { "trace" } else { "off" })
         .parse()
         .map_err(invalid_filter)?;
-    let filter = EnvFilter::try_new(&config.rust_log)
+    // Without a default level, as in `payment_service=debug`, not even an error of another crate
+    // would be logged. A default level in RUST_LOG comes later, and so replaces this one.
+    let filter = EnvFilter::try_new(format!("warn,{}", config.rust_log))
         .map_err(invalid_filter)?
         .add_directive(spans);
     let log = fmt::layer()
@@ -121,6 +123,26 @@ mod tests {
         tracing::dispatcher::with_default(&dispatch("trace", endpoint), || {
             !tracing::trace_span!(target: TRACE, "publish", otel.kind = "producer").is_disabled()
         })
+    }
+
+    /// Whether a line of this target and level is logged.
+    macro_rules! is_logged {
+        ($rust_log:expr, $target:literal, $level:ident) => {
+            tracing::dispatcher::with_default(&dispatch($rust_log, None), || {
+                tracing::event_enabled!(target: $target, Level::$level)
+            })
+        };
+    }
+
+    #[test]
+    fn warnings_are_logged_unless_a_default_level_says_otherwise() {
+        for rust_log in ["warning", "payment_service=debug"] {
+            assert!(is_logged!(rust_log, "outbox_core", WARN), "{rust_log}");
+            assert!(!is_logged!(rust_log, "outbox_core", INFO), "{rust_log}");
+        }
+        for rust_log in ["off", "error", "payment_service=debug,error"] {
+            assert!(!is_logged!(rust_log, "outbox_core", WARN), "{rust_log}");
+        }
     }
 
     #[test]
