@@ -91,15 +91,26 @@ fn subscriber(
     Ok((subscriber, provider))
 }
 
-/// Returns a filter that caps the NATS client at the level `info`, unless `rust_log` names that crate.
+/// Returns a filter that caps the NATS client at the level `info`, except where a directive that
+/// names the client asks for more.
 ///
 /// At `debug` and `trace`, the client logs whole messages. Without the cap, `RUST_LOG=debug` would
 /// copy the payloads of events into the log, with any personal data in them. Adding the directive
 /// `async_nats=info` would not do, because that would also turn lines on under `RUST_LOG=error`.
 fn without_payloads(rust_log: &str) -> impl Fn(&Metadata<'_>) -> bool + use<> {
     const NATS_CLIENT: &str = "async_nats";
-    let is_named = rust_log.contains(NATS_CLIENT);
-    move |line| is_named || *line.level() <= Level::INFO || !line.target().starts_with(NATS_CLIENT)
+    let asked_for: Targets = rust_log
+        .split(',')
+        .map(str::trim)
+        .filter(|directive| directive.starts_with(NATS_CLIENT))
+        .filter_map(|directive| directive.parse::<Targets>().ok())
+        .flatten()
+        .collect();
+    move |line| {
+        *line.level() <= Level::INFO
+            || !line.target().starts_with(NATS_CLIENT)
+            || asked_for.would_enable(line.target(), line.level())
+    }
 }
 
 #[cfg(test)]
@@ -142,6 +153,21 @@ mod tests {
         }
         for rust_log in ["off", "error", "payment_service=debug,error"] {
             assert!(!is_logged!(rust_log, "outbox_core", WARN), "{rust_log}");
+        }
+    }
+
+    #[test]
+    fn the_nats_client_logs_payloads_only_where_a_directive_asks_for_them() {
+        for (rust_log, expected) in [
+            ("debug", false),
+            ("debug,async_nats::connector=off", false),
+            ("debug,async_nats::connector=debug", false),
+            ("info,async_nats::jetstream=debug", true),
+            ("info,async_nats=debug", true),
+            ("async_nats", true),
+        ] {
+            let is_logged = is_logged!(rust_log, "async_nats::jetstream", DEBUG);
+            assert_eq!(is_logged, expected, "{rust_log}");
         }
     }
 
