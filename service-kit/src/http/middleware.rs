@@ -14,7 +14,7 @@ use axum::response::{IntoResponse, Response};
 use futures::FutureExt;
 use outbox_core::EventContext;
 use outbox_core::db::{ConnectionFailure, DbErrorClass, on_live_connection};
-use outbox_core::telemetry::{Health, TRACE};
+use outbox_core::telemetry::{Health, TRACE, may_export_spans};
 use sqlx::PgPool;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -147,10 +147,7 @@ async fn observe(
         .to_owned();
     let mut context = event_context(&request);
     let id = context.correlation_id.clone();
-    let span = tracing::trace_span!(
-        target: TRACE, "request", otel.name = format!("{method} {route}"), otel.kind = "server",
-        http.request.method = method, http.route = route.clone(), http.response.status_code = Empty, correlation_id = id,
-    );
+    let span = request_span(method, &route, &id);
     join_trace(&span, &mut context);
     request.extensions_mut().insert(context);
     let mut timer = RequestTimer {
@@ -187,6 +184,7 @@ async fn observe(
         }
         if let Some(unlogged) = refusals.count(refusal, Instant::now()) {
             tracing::warn!(
+                parent: &span,
                 correlation_id = id,
                 method,
                 path,
@@ -198,6 +196,7 @@ async fn observe(
         }
     } else if let Some(cause) = error {
         tracing::error!(
+            parent: &span,
             correlation_id = id,
             method,
             path,
@@ -252,6 +251,29 @@ fn event_context(request: &Request) -> EventContext {
     EventContext::new(correlation_id).with_traceparent(traceparent)
 }
 
+/// The span in which a route runs, and from which its log lines get their ids. The level is `error`,
+/// so that the span exists even under a subscriber of yours that logs only warnings.
+fn request_span(method: &str, route: &str, correlation_id: &str) -> Span {
+    let span = tracing::error_span!(
+        target: TRACE,
+        "request",
+        correlation_id,
+        trace_id = Empty,
+        otel.name = Empty,
+        otel.kind = Empty,
+        http.request.method = Empty,
+        http.route = Empty,
+        http.response.status_code = Empty,
+    );
+    if may_export_spans() {
+        span.record("otel.name", format!("{method} {route}"))
+            .record("otel.kind", "server")
+            .record("http.request.method", method)
+            .record("http.route", route);
+    }
+    span
+}
+
 /// Continues the request's trace, and makes `span` the parent of its events.
 fn join_trace(span: &Span, context: &mut EventContext) {
     if let Some(traceparent) = &context.traceparent {
@@ -259,6 +281,9 @@ fn join_trace(span: &Span, context: &mut EventContext) {
     }
     if let Some(traceparent) = traces::traceparent(span) {
         context.traceparent = Some(traceparent);
+    }
+    if let Some(trace_id) = context.trace_id() {
+        span.record("trace_id", trace_id);
     }
 }
 

@@ -27,6 +27,7 @@ use outbox_core::db::with_db_timeout;
 use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::TaskTracker;
+use tracing::Instrument;
 
 pub use self::auth::Caller;
 pub use self::body::{JsonBody, RawBody};
@@ -61,9 +62,8 @@ where
 {
     let deadline = Instant::now() + tasks.response_timeout;
     let permit = tasks.limit.admit().await?;
-    let task = tasks
-        .tracker
-        .spawn(with_db_timeout(write).inspect(|_| drop(permit)));
+    let write = with_db_timeout(write).inspect(|_| drop(permit));
+    let task = tasks.tracker.spawn(write.in_current_span());
     match timeout_at(deadline, task)
         .await
         .map_err(|_| timeout_error(tasks.response_timeout))?

@@ -1,10 +1,12 @@
 //! Logs, traces and metrics.
 
+mod ids;
 mod logs;
 pub mod metrics;
 pub(crate) mod traces;
 
 use std::io::IsTerminal;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use opentelemetry_sdk::trace::SdkTracerProvider;
@@ -16,6 +18,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, fmt};
 
+use self::ids::{StoreIds, WithIds};
 use crate::config::{LogFormat, ProcessArgs};
 use crate::start::StartError;
 
@@ -54,7 +57,10 @@ fn subscriber(
         .otel_exporter_otlp_endpoint
         .as_deref()
         .filter(|endpoint| !endpoint.is_empty());
-    let spans = format!("{TRACE}={}", if export.is_some() { "trace" } else { "off" })
+    // The spans of requests and events always exist, because log lines get their ids from them. Our
+    // other spans have the level `trace`, and only an exporter needs them.
+    let span_level = if export.is_some() { "trace" } else { "info" };
+    let spans = format!("{TRACE}={span_level}")
         .parse()
         .map_err(invalid_filter)?;
     // Without a default level, as in `payment_service=debug`, not even an error of another crate
@@ -65,9 +71,14 @@ fn subscriber(
     let log = fmt::layer()
         .with_ansi(std::io::stderr().is_terminal())
         .with_writer(move || logs::writer(&queue));
+    let finished = Arc::new(OnceLock::new());
+    let with_ids = WithIds {
+        format: config.log_format,
+        subscriber: Arc::clone(&finished),
+    };
     let log = match config.log_format {
-        LogFormat::Pretty => log.boxed(),
-        LogFormat::Json => log.json().flatten_event(true).boxed(),
+        LogFormat::Pretty => log.event_format(with_ids).boxed(),
+        LogFormat::Json => log.json().event_format(with_ids).boxed(),
     };
     let (provider, tracer) = export
         .map(|endpoint| traces::exporter(endpoint, service))
@@ -81,13 +92,16 @@ fn subscriber(
     });
     let log = log.with_filter(filter_fn(|metadata| metadata.target() != TRACE));
     // RUST_LOG is a global filter. A layer's own filter drops the next event after sqlx has asked
-    // it about a disabled level.
-    let subscriber = tracing_subscriber::registry()
+    // it about a disabled level. RUST_LOG also comes last, so that tracing learns the highest level,
+    // and a disabled `debug!` costs only one comparison.
+    let subscriber: Dispatch = tracing_subscriber::registry()
+        .with(StoreIds)
         .with(log)
         .with(exporter)
-        .with(filter)
         .with(filter_fn(without_payloads(&config.rust_log)))
+        .with(filter)
         .into();
+    finished.get_or_init(|| subscriber.downgrade());
     Ok((subscriber, provider))
 }
 
@@ -185,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn without_an_exporter_no_span_is_made() {
+    fn without_an_exporter_a_publish_has_no_span() {
         assert!(!makes_spans(None));
         assert!(!makes_spans(Some("")));
         assert!(makes_spans(Some("http://127.0.0.1:1")));

@@ -1,6 +1,5 @@
 //! Exports spans with OpenTelemetry's messaging conventions. Each event carries the `traceparent`
-//! of its cause, so one trace covers request, outbox, stream and inbox. Without an exporter, no
-//! spans are created.
+//! of its cause, so one trace covers request, outbox, stream and inbox.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +13,7 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider, SpanData};
-use outbox_core::telemetry::TraceLink;
+use outbox_core::telemetry::{TraceLink, may_export_spans};
 use reqwest::Url;
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
@@ -112,7 +111,7 @@ pub fn trace_link() -> TraceLink {
 
 /// Makes `span` a part of the trace of its cause, and links it to its cause.
 pub(crate) fn join(span: &Span, traceparent: &str) {
-    if span.is_disabled() {
+    if !may_export_spans() {
         return;
     }
     let cause = read(traceparent);
@@ -122,7 +121,7 @@ pub(crate) fn join(span: &Span, traceparent: &str) {
 
 /// The `traceparent` of what `span` causes; `None` without an exporter.
 pub(crate) fn traceparent(span: &Span) -> Option<String> {
-    if span.is_disabled() {
+    if !may_export_spans() {
         return None;
     }
     write(&span.context())
