@@ -11,10 +11,11 @@ use std::time::Duration;
 
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use outbox_core::telemetry::TRACE;
-use tracing::{Dispatch, Level, Metadata};
+use tracing::{Dispatch, Level, Metadata, Subscriber};
 use tracing_appender::non_blocking::{NonBlocking, WorkerGuard};
-use tracing_subscriber::filter::{EnvFilter, ParseError, Targets, filter_fn};
-use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::filter::{EnvFilter, ParseError, Targets, dynamic_filter_fn, filter_fn};
+use tracing_subscriber::layer::{Context, SubscriberExt};
+use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, fmt};
 
@@ -84,11 +85,10 @@ fn subscriber(
         .map(|endpoint| traces::exporter(endpoint, service))
         .transpose()?
         .unzip();
-    let only_spans = Targets::new().with_target(TRACE, Level::TRACE);
     let exporter = tracer.map(|tracer| {
         tracing_opentelemetry::layer()
             .with_tracer(tracer)
-            .with_filter(only_spans)
+            .with_filter(dynamic_filter_fn(is_exported))
     });
     let log = log.with_filter(filter_fn(|metadata| metadata.target() != TRACE));
     // RUST_LOG is a global filter. A layer's own filter drops the next event after sqlx has asked
@@ -103,6 +103,21 @@ fn subscriber(
         .into();
     finished.get_or_init(|| subscriber.downgrade());
     Ok((subscriber, provider))
+}
+
+/// Decides what the exporter gets, of all that RUST_LOG has enabled.
+///
+/// It gets no log line, because a line can quote data. A span of the level `debug` or `trace` must
+/// be ours, or be within an exported span. Otherwise the background work of dependencies would be
+/// exported too, and the exporter's own HTTP client could cause new spans with each export.
+fn is_exported<S>(metadata: &Metadata<'_>, context: &Context<'_, S>) -> bool
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+{
+    metadata.is_span()
+        && (*metadata.level() <= Level::INFO
+            || metadata.target() == TRACE
+            || context.lookup_current().is_some())
 }
 
 /// Returns a filter that caps the NATS client at the level `info`, except where a directive that
