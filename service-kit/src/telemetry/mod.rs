@@ -21,7 +21,7 @@ use tracing_subscriber::{Layer, fmt};
 
 use self::ids::{StoreIds, WithIds};
 use crate::config::{LogFormat, ProcessArgs};
-use crate::start::StartError;
+use crate::start::{StartError, print_error};
 
 /// Flushes spans and logs on drop.
 #[derive(Debug)]
@@ -45,7 +45,24 @@ pub fn start(config: &ProcessArgs, service: &str) -> Result<Telemetry, StartErro
     if subscriber.try_init().is_ok() {
         logs::queue_panics(queue);
     }
+    // The error of `try_init` does not tell, because it may only be about a logger for the crate log.
+    if !tracing::dispatcher::get_default(Dispatch::is::<StoreIds>) {
+        // Our unused subscriber has raised the highest level, which `may_export_spans` reads.
+        tracing::callsite::rebuild_interest_cache();
+        warn_of_unused_settings();
+    }
     Ok(Telemetry(provider, Some(guard)))
+}
+
+fn warn_of_unused_settings() {
+    let warning = "the program has installed a tracing subscriber of its own, so LOG_FORMAT, RUST_LOG \
+                   and OTEL_EXPORTER_OTLP_ENDPOINT have no effect, unless that subscriber reads them";
+    // Without RUST_LOG, `tracing_subscriber::fmt::init` logs only errors.
+    if tracing::enabled!(Level::WARN) {
+        tracing::warn!("{warning}");
+    } else {
+        print_error(warning);
+    }
 }
 
 fn subscriber(
