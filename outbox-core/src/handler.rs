@@ -307,6 +307,18 @@ pub enum HandlerError {
     Reject(String),
 }
 
+impl HandlerError {
+    /// The attribute `error.type` of the event's span.
+    pub(crate) fn error_type(&self) -> &'static str {
+        match self {
+            Self::Retry(_) => "retry",
+            Self::Unavailable(_) => "unavailable",
+            Self::RetryAfter(..) => "retry_after",
+            Self::Reject(_) => "reject",
+        }
+    }
+}
+
 /// Prints the reason with all of its causes. You cannot walk the causes yourself with
 /// [`Error::source`], because a type to which `?` converts every error cannot be an `Error` itself.
 impl fmt::Display for HandlerError {

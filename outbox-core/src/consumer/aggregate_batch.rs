@@ -202,6 +202,9 @@ impl AggregateBatches {
         for in_flight in &batch {
             let _ = in_flight.batch_outcome.set(Outcome::Applied);
             count_outcome(&self.committer, Outcome::Applied, Some(&in_flight.event));
+            if in_flight.is_unclaimed() {
+                in_flight.end_span(&Ok(Outcome::Applied));
+            }
         }
         wake_parked_loop.notify();
         Ok(())

@@ -17,12 +17,13 @@ use sqlx::{FromRow, PgConnection, PgExecutor, Postgres, Row};
 use tracing::Span;
 use uuid::Uuid;
 
-use super::step::Outcome;
+use super::step::{ConsumerError, Outcome};
 use crate::db::lease::Lease;
 use crate::db::{Timestamp, column};
 use crate::event::{CAUSED_BY_MESSAGE, Envelope, WireMessage};
+use crate::nats::stream::enum_name;
 use crate::outbox::derived;
-use crate::telemetry::trace::TraceLink;
+use crate::telemetry::trace::{TraceLink, mark_failed};
 
 /// An event that this process is working on, together with the message that carried the event.
 #[derive(Debug)]
@@ -36,6 +37,8 @@ pub struct InFlight {
     pub batch_outcome: OnceLock<Outcome>,
     /// The span in which the event's handler runs, and from which its log lines get their ids.
     pub span: Span,
+    /// Set if this attempt has failed, for `end_span`.
+    pub error_type: OnceLock<&'static str>,
 }
 
 impl InFlight {
@@ -53,11 +56,29 @@ impl InFlight {
             parked,
             batch_outcome: OnceLock::new(),
             span: Span::none(),
+            error_type: OnceLock::new(),
         }
     }
 
     pub fn start_span(&mut self, consumer: &str, trace_link: TraceLink) {
         self.span = trace_link.process(consumer, Arc::make_mut(&mut self.event));
+    }
+
+    /// Records in the span what has become of the event. The outcome alone does not show a failure,
+    /// because an event is also parked if it has only come too early.
+    pub fn end_span(&self, result: &Result<Outcome, ConsumerError>) {
+        if let Ok(outcome) = result {
+            self.span.record("outcome", enum_name(*outcome));
+        }
+        let error_of_inbox = match result {
+            Ok(Outcome::Dead) => Some("dead_letter"),
+            Err(ConsumerError::Database(_)) => Some("database"),
+            Err(ConsumerError::LeaseNotRenewed) => Some("lease_not_renewed"),
+            Ok(_) | Err(ConsumerError::Stopped) => None,
+        };
+        if let Some(error_type) = self.error_type.get().copied().or(error_of_inbox) {
+            mark_failed(&self.span, error_type);
+        }
     }
 
     /// Returns how often the event has failed, and how long ago it was parked. All values are zero

@@ -65,6 +65,7 @@ impl FailurePolicy {
     }
 
     pub fn on_failure(&self, route: &Route, in_flight: &InFlight, error: HandlerError) -> Obstacle {
+        let _ = in_flight.error_type.set(error.error_type());
         match error {
             HandlerError::Reject(reason) => Obstacle::DeadLetter {
                 attempts: in_flight.state().attempts + 1,
@@ -166,6 +167,7 @@ impl FailurePolicy {
 /// Decides what becomes of an event that has no handler and could not be committed. Only the inbox
 /// can have failed, so the event is postponed, and no failure is counted.
 pub(super) fn on_inbox_failure(in_flight: &InFlight, error: &HandlerError) -> Obstacle {
+    let _ = in_flight.error_type.set("database");
     log_failure(in_flight, 0, &error.to_string());
     Obstacle::Postpone(MAX_PAUSE)
 }

@@ -133,7 +133,9 @@ impl Processor {
         let ticket = self.lines.join(in_flight);
         Box::pin(async move {
             ticket.wait().await;
-            this.process(&ticket.in_flight).instrument(span).await
+            let result = this.process(&ticket.in_flight).instrument(span).await;
+            ticket.in_flight.end_span(&result);
+            result
         })
     }
 

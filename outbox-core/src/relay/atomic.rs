@@ -18,6 +18,7 @@ use async_nats::header::{
 };
 use async_nats::jetstream::ErrorCode;
 use tokio::time::timeout;
+use tracing::Span;
 use uuid::Uuid;
 
 use super::store::ClaimedEvent;
@@ -25,6 +26,7 @@ use crate::crash_point;
 use crate::handler::BoxError;
 use crate::nats::stream::{Ack, OutboxStream, server_error, wire_headers};
 use crate::telemetry::metric;
+use crate::telemetry::trace::mark_failed;
 
 /// Fewer events than this are published singly, because the broker stages each batch in a file,
 /// which costs more than a few single publishes.
@@ -56,11 +58,15 @@ pub(super) fn select<'a>(
 }
 
 /// Publishes `events` as one batch. Returns the ack of every event by event id, or an empty map if
-/// the batch has failed.
+/// the batch has failed. `spans` are the spans of the events, which show such a failure.
 ///
 /// After a failure that may happen again, batches stay off until the next check of the stream's
 /// settings, so that not every claim pays for a batch that fails.
-pub(super) async fn publish(stream: &OutboxStream, events: &[&ClaimedEvent]) -> HashMap<Uuid, Ack> {
+pub(super) async fn publish(
+    stream: &OutboxStream,
+    events: &[&ClaimedEvent],
+    spans: &[Span],
+) -> HashMap<Uuid, Ack> {
     let started_at = Instant::now();
     match timeout(ACK_TIMEOUT, send(stream, events))
         .await
@@ -83,6 +89,9 @@ pub(super) async fn publish(stream: &OutboxStream, events: &[&ClaimedEvent]) -> 
             tracing::info!(%error, events = events.len(), "an atomic batch failed; its events are published singly");
             if !is_duplicate(&error) {
                 stream.allows_atomic.store(false, Ordering::Relaxed);
+                for span in spans {
+                    mark_failed(span, "atomic_batch");
+                }
             }
             HashMap::new()
         }

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use futures::stream::FuturesUnordered;
 use tokio::time::timeout;
+use tracing::field::Empty;
 use tracing::{Instrument, Span};
 
 use super::atomic;
@@ -20,7 +21,7 @@ use super::gate::StreamGate;
 use super::store::ClaimedEvent;
 use crate::nats::stream::{Ack, FailureKind, OutboxStream, PublishFailure};
 use crate::telemetry::metric;
-use crate::telemetry::trace::{TRACE, TraceLink};
+use crate::telemetry::trace::{TRACE, TraceLink, mark_failed};
 
 /// The name under which failures to publish appear in the service's health.
 pub(crate) const PUBLISHING: &str = "publishing";
@@ -68,8 +69,8 @@ impl Publisher {
         if let Some(events) = atomic::select(&self.stream, &aggregates)
             && may_begin()
         {
-            let _spans: Vec<_> = events.iter().map(|claimed| self.span(claimed)).collect();
-            batch_acks = atomic::publish(&self.stream, &events).await;
+            let spans: Vec<_> = events.iter().map(|claimed| self.span(claimed)).collect();
+            batch_acks = atomic::publish(&self.stream, &events, &spans).await;
             batch_acks.retain(|_, ack| self.gate.accepts_ack(ack, high_watermark));
         }
         let publish_rest = |events: &'a [ClaimedEvent]| {
@@ -122,10 +123,11 @@ impl Publisher {
     /// Publishes an event and waits for its ack.
     async fn publish(&self, claimed: &ClaimedEvent) -> Result<Ack, PublishFailure> {
         let started_at = Instant::now();
+        let span = self.span(claimed);
         let result = match claimed.to_message(self.stream.spec()) {
             Ok(message) => timeout(
                 self.timeout,
-                self.stream.publish(message).instrument(self.span(claimed)),
+                self.stream.publish(message).instrument(span.clone()),
             )
             .await
             .unwrap_or_else(|_| Err(PublishFailure::new(FailureKind::Timeout, "no ack in time"))),
@@ -138,6 +140,7 @@ impl Publisher {
             Err(failure) => {
                 let event_type = claimed.event.event_type.clone();
                 let kind = failure.kind.to_string();
+                mark_failed(&span, &kind);
                 metrics::counter!(metric::PUBLISH_FAILURES, "event_type" => event_type, "kind" => kind).increment(1);
             }
         }
@@ -152,6 +155,7 @@ impl Publisher {
             messaging.system = "nats", messaging.operation.name = "publish", messaging.operation.type = "send",
             messaging.destination.name = self.stream.spec().name, messaging.message.id = %event.id,
             aggregate_id = event.aggregate.key, attempt = claimed.attempts + 1,
+            otel.status_code = Empty, error.type = Empty,
         );
         self.trace_link.caused_by(
             span,

@@ -7,6 +7,6 @@ pub mod metric;
 pub(crate) mod trace;
 
 pub use self::health::{Health, error_chain};
-#[doc(hidden)]
-pub use self::trace::may_export_spans;
 pub use self::trace::{TRACE, TraceLink};
+#[doc(hidden)]
+pub use self::trace::{mark_failed, may_export_spans};

@@ -25,6 +25,14 @@ pub fn may_export_spans() -> bool {
     LevelFilter::current() == LevelFilter::TRACE
 }
 
+/// Marks a span as failed, as OpenTelemetry's conventions ask in "Recording errors". The span must
+/// have declared both fields. `error_type` is a short name from a closed set, and never the text of
+/// an error, because that text can quote data.
+pub fn mark_failed(span: &Span, error_type: &str) {
+    span.record("otel.status_code", "error")
+        .record("error.type", error_type);
+}
+
 /// How an exporter joins spans to the trace of their cause.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
@@ -70,6 +78,9 @@ impl TraceLink {
             event_id = %envelope.id,
             aggregate_id = envelope.aggregate.key,
             trace_id = Empty,
+            outcome = Empty,
+            error.type = Empty,
+            otel.status_code = Empty,
             otel.name = Empty,
             otel.kind = Empty,
             messaging.system = Empty,

@@ -6,6 +6,7 @@ use axum::http::HeaderMap;
 use outbox_core::telemetry::TRACE;
 use time::OffsetDateTime;
 use tracing::Instrument;
+use tracing::field::Empty;
 
 use super::{
     Charge, ChargePage, ChargeQuery, ChargeRequest, ChargeStatus, Gateway, GatewayError,
@@ -71,14 +72,36 @@ async fn observe<T>(
     request: impl Future<Output = Result<T, GatewayError>>,
     outcome: impl Fn(&T) -> &'static str,
 ) -> Result<T, GatewayError> {
-    let span =
-        tracing::trace_span!(target: TRACE, "gateway", otel.name = call, otel.kind = "client");
-    let response = request.instrument(span).await;
+    let span = tracing::trace_span!(
+        target: TRACE,
+        "gateway",
+        otel.name = call,
+        otel.kind = "client",
+        outcome = Empty,
+        otel.status_code = Empty,
+        error.type = Empty,
+    );
+    let response = request.instrument(span.clone()).await;
     let outcome = match &response {
         Ok(response) => outcome(response),
         Err(GatewayError::Rejected(_)) => "rejected",
         Err(_) => "transient",
     };
     metrics::counter!(GATEWAY_CALLS, "call" => call, "outcome" => outcome).increment(1);
+    span.record("outcome", outcome);
+    if let Some(error_type) = response.as_ref().err().and_then(error_type) {
+        span.record("otel.status_code", "error")
+            .record("error.type", error_type);
+    }
     response
+}
+
+/// Names a failed call in its span. The error's text stays out, because it can quote the provider.
+/// A rejection is no failure: like a decline, it is the answer of a gateway that works.
+fn error_type(error: &GatewayError) -> Option<&'static str> {
+    match error {
+        GatewayError::Rejected(_) => None,
+        GatewayError::Unavailable { .. } => Some("unavailable"),
+        GatewayError::InDoubt { .. } => Some("in_doubt"),
+    }
 }

@@ -14,7 +14,7 @@ use axum::response::{IntoResponse, Response};
 use futures::FutureExt;
 use outbox_core::EventContext;
 use outbox_core::db::{ConnectionFailure, DbErrorClass, on_live_connection};
-use outbox_core::telemetry::{Health, TRACE, may_export_spans};
+use outbox_core::telemetry::{Health, TRACE, mark_failed, may_export_spans};
 use sqlx::PgPool;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -171,6 +171,9 @@ async fn observe(
     });
     timer.status = response.status().as_u16();
     span.record("http.response.status_code", timer.status);
+    if response.status().is_server_error() {
+        mark_failed(&span, response.status().as_str());
+    }
     let cause = response.extensions().get::<Cause>();
     let error = cause.map(|cause| &*cause.message);
     if response.status() == StatusCode::SERVICE_UNAVAILABLE {
@@ -264,6 +267,8 @@ fn request_span(method: &str, route: &str, correlation_id: &str) -> Span {
         http.request.method = Empty,
         http.route = Empty,
         http.response.status_code = Empty,
+        otel.status_code = Empty,
+        error.type = Empty,
     );
     if may_export_spans() {
         span.record("otel.name", format!("{method} {route}"))
