@@ -72,6 +72,7 @@ pub async fn serve(
     // For a route that reads its body with one of axum's own extractors, which allow 2 MB.
     let router = router.layer(DefaultBodyLimit::max(MAX_BODY_BYTES));
     let router = router.layer(map_request(receive));
+    let service = router.into_make_service_with_connect_info::<SocketAddr>();
     let connections = Handle::new();
     let mut server = Server::<SocketAddr>::from_listener(listener)
         .acceptor(Acceptor {
@@ -88,7 +89,7 @@ pub async fn serve(
         .max_buf_size(MAX_HEADER_BYTES);
     tokio::select! {
         biased; // accepts every client that has connected before it closes the listener
-        result = server.serve(router.into_make_service()) => {
+        result = server.serve(service) => {
             if let Err(error) = result {
                 tracing::error!(%error, "the server stops");
             }
