@@ -393,7 +393,8 @@ impl Service {
         process.serve(
             "http",
             bind("HTTP_ADDR", config.http_addr).await?,
-            router.merge(public_readiness(admin)),
+            // In this order, `merge` keeps the fallback that has the middleware.
+            public_readiness(admin).merge(router),
             config.shutdown_drain,
             config.http.http_idle_timeout,
         );

@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::Router;
-use axum::body::Body;
+use axum::body::{Body, HttpBody};
 use axum::extract::rejection::RawPathParamsRejection;
 use axum::extract::{MatchedPath, RawPathParams, Request, State};
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
-use axum::middleware::{Next, from_fn_with_state, map_request, map_request_with_state};
+use axum::middleware::{
+    Next, from_fn_with_state, map_request, map_request_with_state, map_response,
+};
 use axum::response::{IntoResponse, Response};
 use futures::FutureExt;
 use outbox_core::EventContext;
@@ -42,7 +44,7 @@ const READ_QUEUE_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
-/// Adds the shared middleware and fallbacks. Handlers get an [`EventContext`] extension.
+/// Adds the shared middleware. Handlers get an [`EventContext`] extension.
 pub fn with_middleware(
     routes: Router,
     health: Health,
@@ -56,13 +58,6 @@ pub fn with_middleware(
         connections: Arc::new(Semaphore::new(read_connections as usize)),
     };
     routes
-        .fallback(|| async { Problem::not_found("there is no such resource") })
-        .method_not_allowed_fallback(|| async {
-            Problem::new(
-                StatusCode::METHOD_NOT_ALLOWED,
-                "the resource does not support this method",
-            )
-        })
         // The first one is the outermost.
         .layer((
             map_request(drop_invalid_request_id),
@@ -78,7 +73,28 @@ pub fn with_middleware(
             map_request(refuse_impossible_keys),
             from_fn_with_state(reads, limit_reads),
             from_fn_with_state(db, retry_reads),
+            map_response(explain_missing_route),
         ))
+}
+
+/// Gives a problem document to the empty 404 and 405 with which axum responds if no route fits.
+///
+/// Fallbacks of our own would be simpler, but they would replace your router's fallbacks, together
+/// with the layers around those. A `CorsLayer`, for example, would never see a preflight request.
+async fn explain_missing_route(route: Option<MatchedPath>, response: Response) -> Response {
+    if response.body().size_hint().exact() != Some(0) {
+        return response;
+    }
+    let detail = match response.status() {
+        StatusCode::NOT_FOUND if route.is_none() => "there is no such resource",
+        StatusCode::METHOD_NOT_ALLOWED => "the resource does not support this method",
+        _ => return response,
+    };
+    let (mut head, _empty) = response.into_parts();
+    head.headers.remove(header::CONTENT_LENGTH);
+    head.headers.remove(header::CONTENT_TYPE);
+    let problem = Problem::new(head.status, detail);
+    (head, problem).into_response()
 }
 
 /// tower-http would let any value into logs and events.

@@ -35,7 +35,8 @@ pub(crate) fn with_openapi(routes: OpenApiRouter, needs_token: bool) -> Router {
     }
     // Without this setting, Swagger UI calls a validator on the internet.
     let page = SwaggerUi::new("/docs").config(Config::default().validator_url("none"));
-    routes.merge(page.url("/openapi.json", api))
+    // Of two default fallbacks, `merge` keeps the second, which has the layers of the routes.
+    Router::from(page.url("/openapi.json", api)).merge(routes)
 }
 
 const COMMON_ERRORS: [(StatusCode, &str); 4] = [
