@@ -78,6 +78,7 @@ impl AppState {
 
 type Factory<T> = Box<dyn FnOnce(&AppState) -> T + Send>;
 type Task = Box<dyn FnOnce(&AppState, CancellationToken) -> BoxFuture<'static, ()> + Send>;
+type AddLayers = Box<dyn FnOnce(Router, &AppState) -> Router + Send>;
 type AddRepairer = Box<dyn FnOnce(Runtime) -> Runtime + Send>;
 type Probe = Arc<dyn Fn(AppState) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
 
@@ -97,6 +98,7 @@ pub struct Service {
     tasks: Vec<(&'static str, Task)>,
     tables: Vec<Table>,
     routes: Vec<Factory<OpenApiRouter>>,
+    outer_layers: Vec<AddLayers>,
     probe: Probe,
 }
 
@@ -126,6 +128,7 @@ impl Service {
             tasks: Vec::new(),
             tables: Vec::new(),
             routes: Vec::new(),
+            outer_layers: Vec::new(),
             probe: Arc::new(|_| async { Ok(()) }.boxed()),
         }
     }
@@ -216,6 +219,22 @@ impl Service {
         routes: impl FnOnce(&AppState) -> OpenApiRouter + Send + 'static,
     ) -> Self {
         self.routes.push(Box::new(routes));
+        self
+    }
+
+    /// Puts tower layers of your own around the whole API, as in
+    /// `.with_outer_layers(|api, _| api.layer(cors))`. A later call wraps the earlier ones.
+    ///
+    /// These layers run outside authentication and our other middleware, so they see requests without
+    /// a token, and responses such as 401 and 503. They do not see `/health/ready`, because a rate
+    /// limit must not make the instance look unready.
+    ///
+    /// Add no route here, because that route would have no authentication, no limit and no timeout.
+    pub fn with_outer_layers(
+        mut self,
+        add_layers: impl FnOnce(Router, &AppState) -> Router + Send + 'static,
+    ) -> Self {
+        self.outer_layers.push(Box::new(add_layers));
         self
     }
 
@@ -382,7 +401,7 @@ impl Service {
             return Ok(());
         };
         let issuer = start_issuer(process, config)?;
-        let router = with_middleware(
+        let mut router = with_middleware(
             with_openapi(routes, issuer.is_some()),
             process.health(),
             &config.http,
@@ -390,6 +409,9 @@ impl Service {
             pools.limits.reads,
             issuer,
         );
+        for add_layers in take(&mut self.outer_layers) {
+            router = add_layers(router, state);
+        }
         process.serve(
             "http",
             bind("HTTP_ADDR", config.http_addr).await?,
