@@ -35,8 +35,8 @@ use crate::http::admin::{admin, public_readiness};
 use crate::http::auth::Issuer;
 use crate::http::load_shed::LoadShed;
 use crate::http::middleware::with_middleware;
-use crate::http::openapi::with_openapi;
 use crate::http::probe::probe_loop;
+use crate::http::routes::{Access, Routes};
 use crate::http::server::bind;
 use crate::start::{StartError, run_program};
 use crate::supervisor::{Supervisor, retry_setup};
@@ -97,7 +97,7 @@ pub struct Service {
     loss_scope: LossScope,
     tasks: Vec<(&'static str, Task)>,
     tables: Vec<Table>,
-    routes: Vec<Factory<OpenApiRouter>>,
+    routes: Vec<(Access, Factory<OpenApiRouter>)>,
     outer_layers: Vec<AddLayers>,
     probe: Probe,
 }
@@ -218,7 +218,20 @@ impl Service {
         mut self,
         routes: impl FnOnce(&AppState) -> OpenApiRouter + Send + 'static,
     ) -> Self {
-        self.routes.push(Box::new(routes));
+        self.routes.push((Access::Protected, Box::new(routes)));
+        self
+    }
+
+    /// Serves these routes as [`with_routes`](Self::with_routes) does, but to everybody, even if
+    /// `OIDC_ISSUER` is set.
+    ///
+    /// Only the methods that this router has are public. For example, you can add `GET /items` here,
+    /// and `POST /items` with `with_routes`. If this router has a fallback, that is public too.
+    pub fn with_public_routes(
+        mut self,
+        routes: impl FnOnce(&AppState) -> OpenApiRouter + Send + 'static,
+    ) -> Self {
+        self.routes.push((Access::Public, Box::new(routes)));
         self
     }
 
@@ -394,15 +407,15 @@ impl Service {
         state: &AppState,
         admin: Router,
     ) -> Result<(), StartError> {
+        if self.routes.is_empty() {
+            return Ok(());
+        }
         let routers = take(&mut self.routes)
             .into_iter()
-            .map(|routes| routes(state));
-        let Some(routes) = routers.reduce(OpenApiRouter::merge) else {
-            return Ok(());
-        };
+            .map(|(access, routes)| (access, routes(state)));
         let issuer = start_issuer(process, config)?;
         let mut router = with_middleware(
-            with_openapi(routes, issuer.is_some()),
+            Routes::new(routers, issuer.is_some()),
             process.health(),
             &config.http,
             state.db.clone(),

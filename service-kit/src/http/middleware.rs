@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use axum::Router;
 use axum::body::{Body, HttpBody};
 use axum::extract::rejection::RawPathParamsRejection;
-use axum::extract::{MatchedPath, RawPathParams, Request, State};
+use axum::extract::{Extension, MatchedPath, RawPathParams, Request, State};
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::middleware::{
     Next, from_fn_with_state, map_request, map_request_with_state, map_response,
@@ -30,11 +30,12 @@ use uuid::Uuid;
 
 use crate::config::HttpArgs;
 use crate::health::{CONNECTIONS, REQUESTS, START, STOP};
-use crate::http::auth::{Issuer, authenticate};
+use crate::http::auth::{Issuer, PublicRoute, authenticate};
 use crate::http::headers::{is_visible_ascii, single};
 use crate::http::load_shed::LoadShed;
 use crate::http::problem::{Cause, Problem};
 use crate::http::refusals::{Refusal, Refusals};
+use crate::http::routes::Routes;
 use crate::telemetry::metrics::HTTP_SECONDS;
 use crate::telemetry::traces;
 
@@ -46,7 +47,7 @@ const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
 /// Adds the shared middleware. Handlers get an [`EventContext`] extension.
 pub fn with_middleware(
-    routes: Router,
+    routes: Routes,
     health: Health,
     timeouts: &HttpArgs,
     db: PgPool,
@@ -57,24 +58,30 @@ pub fn with_middleware(
         load: LoadShed::new(read_connections),
         connections: Arc::new(Semaphore::new(read_connections as usize)),
     };
-    routes
-        // The first one is the outermost.
-        .layer((
-            map_request(drop_invalid_request_id),
-            SetRequestIdLayer::new(REQUEST_ID, NewRequestId),
-            PropagateRequestIdLayer::new(REQUEST_ID),
-            from_fn_with_state(
-                (health.clone(), timeouts.clone(), Refusals::default()),
-                observe,
-            ),
-            CatchPanicLayer::custom(panic_response),
-            from_fn_with_state(health, admission_control),
-            map_request_with_state(issuer, authenticate),
-            map_request(refuse_impossible_keys),
-            from_fn_with_state(reads, limit_reads),
-            from_fn_with_state(db, retry_reads),
-            map_response(explain_missing_route),
-        ))
+    // The first one is the outermost.
+    let layers = (
+        map_request(drop_invalid_request_id),
+        SetRequestIdLayer::new(REQUEST_ID, NewRequestId),
+        PropagateRequestIdLayer::new(REQUEST_ID),
+        from_fn_with_state(
+            (health.clone(), timeouts.clone(), Refusals::default()),
+            observe,
+        ),
+        CatchPanicLayer::custom(panic_response),
+        from_fn_with_state(health, admission_control),
+        map_request_with_state(issuer, authenticate),
+        map_request(refuse_impossible_keys),
+        from_fn_with_state(reads, limit_reads),
+        from_fn_with_state(db, retry_reads),
+        map_response(explain_missing_route),
+    );
+    let public = routes
+        .public
+        .layer(layers.clone())
+        .layer(Extension(PublicRoute));
+    // Each method of a path keeps its own layers, so `GET /items` can be public and `POST /items` not.
+    // Of two default fallbacks, `merge` keeps the second, so an unknown path needs a token too.
+    public.merge(routes.protected.layer(layers))
 }
 
 /// Gives a problem document to the empty 404 and 405 with which axum responds if no route fits.

@@ -9,10 +9,11 @@ mod incoming;
 pub(crate) mod load_shed;
 pub(crate) mod middleware;
 mod objects_only;
-pub(crate) mod openapi;
+mod openapi;
 pub(crate) mod probe;
 mod problem;
 mod refusals;
+pub(crate) mod routes;
 pub(crate) mod server;
 #[cfg(test)]
 mod tests;

@@ -8,14 +8,12 @@ use utoipa::openapi::{
     Content, Header, HeaderBuilder, Object, OpenApi, Ref, RefOr, Response, Type,
 };
 use utoipa::{PartialSchema, ToSchema};
-use utoipa_axum::router::OpenApiRouter;
 use utoipa_swagger_ui::{Config, SwaggerUi};
 
 use crate::http::problem::Body;
 
 /// Serves `/openapi.json`, and a self-contained Swagger UI at `/docs`.
-pub(crate) fn with_openapi(routes: OpenApiRouter, needs_token: bool) -> Router {
-    let (routes, mut api) = routes.split_for_parts();
+pub(crate) fn documentation(mut api: OpenApi, needs_token: bool) -> Router {
     operations(&mut api).for_each(add_common_fields);
     let components = api.components.get_or_insert_default();
     if needs_token {
@@ -35,8 +33,15 @@ pub(crate) fn with_openapi(routes: OpenApiRouter, needs_token: bool) -> Router {
     }
     // Without this setting, Swagger UI calls a validator on the internet.
     let page = SwaggerUi::new("/docs").config(Config::default().validator_url("none"));
-    // Of two default fallbacks, `merge` keeps the second, which has the layers of the routes.
-    Router::from(page.url("/openapi.json", api)).merge(routes)
+    page.url("/openapi.json", api).into()
+}
+
+/// Says that no operation of `api` needs a token. In OpenAPI, an empty list of requirements overrides
+/// the requirement of the whole document.
+pub(crate) fn mark_public(api: &mut OpenApi) {
+    for operation in operations(api) {
+        operation.security.get_or_insert_default();
+    }
 }
 
 const COMMON_ERRORS: [(StatusCode, &str); 4] = [
@@ -87,6 +92,8 @@ fn operations(api: &mut OpenApi) -> impl Iterator<Item = &mut Operation> {
                 &mut item.put,
                 &mut item.patch,
                 &mut item.delete,
+                &mut item.head,
+                &mut item.options,
             ]
         })
         .flatten()

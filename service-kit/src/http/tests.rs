@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::middleware::with_middleware;
+use super::routes::Routes;
 use super::server::{Limits, bind, serve};
 use super::{JsonBody, NoParameters};
 use crate::config::HttpArgs;
@@ -73,6 +74,10 @@ impl Api {
             http_idle_timeout: timeout,
         };
         let db = PgPool::connect_lazy("postgres://unused").unwrap();
+        let routes = Routes {
+            protected: routes,
+            ..Routes::default()
+        };
         let router = with_middleware(routes, Health::default(), &timeouts, db, 1, None);
         tokio::spawn(serve(
             listener,

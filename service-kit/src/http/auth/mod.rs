@@ -4,11 +4,15 @@ mod issuer;
 #[cfg(test)]
 mod tests;
 
+use std::convert::Infallible;
 use std::fmt;
 use std::sync::Arc;
 
-use axum::extract::{Extension, FromRequestParts, MatchedPath, Request, State};
+use axum::extract::{FromRequestParts, MatchedPath, OptionalFromRequestParts, Request, State};
+use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
+use axum::http::request::Parts;
+use axum::response::{IntoResponse, Response};
 use serde_json::Value;
 use uuid::Uuid;
 
@@ -17,8 +21,11 @@ use super::headers::single;
 use super::problem::Problem;
 
 /// Extracts the authenticated caller.
-#[derive(Clone, FromRequestParts)]
-#[from_request(via(Extension))]
+///
+/// A request without a valid token has no caller, so this extractor responds with 401 even on a
+/// [public route](crate::Service::with_public_routes). To serve strangers too, extract an
+/// `Option<Caller>` there.
+#[derive(Clone)]
 #[non_exhaustive]
 pub struct Caller {
     /// The token's subject, hashed (UUIDv5) unless it is a UUID. `None` if authentication is off.
@@ -77,8 +84,29 @@ impl Caller {
     }
 }
 
-/// Protects every route except the API documentation and those below `/webhooks/`. The sender of a
-/// webhook has no token, so its handler must verify a signature instead.
+impl<S: Send + Sync> FromRequestParts<S> for Caller {
+    type Rejection = Response;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Response> {
+        let caller = parts.extensions.get().cloned();
+        caller.ok_or_else(|| issuer::invalid("missing or not verified").into_response())
+    }
+}
+
+impl<S: Send + Sync> OptionalFromRequestParts<S> for Caller {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Option<Self>, Infallible> {
+        Ok(parts.extensions.get().cloned())
+    }
+}
+
+/// Marks a request that axum has routed to a public route.
+#[derive(Debug, Clone)]
+pub struct PublicRoute;
+
+/// Protects every route except the public ones, the API documentation and those below `/webhooks/`.
+/// The sender of a webhook has no token, so its handler must verify a signature instead.
 pub async fn authenticate(
     State(issuer): State<Option<Arc<Issuer>>>,
     mut request: Request,
@@ -91,22 +119,30 @@ pub async fn authenticate(
     {
         return Ok(request);
     }
-    let mut caller = Caller::new(None);
-    if let Some(issuer) = issuer {
-        let (_, token) = single(request.headers(), &AUTHORIZATION)?
-            .and_then(|value| value.split_once(' '))
-            .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
-            .ok_or_else(|| issuer::invalid("missing"))?;
-        let claims = issuer.verify(token.trim()).await?;
-        let subject = claims["sub"]
-            .as_str()
-            .filter(|subject| !subject.is_empty())
-            .ok_or_else(|| issuer::invalid("no subject"))?;
-        let id = subject
-            .parse()
-            .unwrap_or_else(|_| Uuid::new_v5(&Uuid::NAMESPACE_OID, subject.as_bytes()));
-        caller = Caller::new(Some(id)).with_claims(claims);
+    let caller = match issuer {
+        Some(issuer) => identify(&issuer, request.headers()).await,
+        None => Ok(Caller::new(None)),
+    };
+    // A stranger gets no caller at all, because a caller without an id may access everything.
+    if caller.is_err() && request.extensions().get::<PublicRoute>().is_some() {
+        return Ok(request);
     }
-    request.extensions_mut().insert(caller);
+    request.extensions_mut().insert(caller?);
     Ok(request)
+}
+
+async fn identify(issuer: &Issuer, headers: &HeaderMap) -> Result<Caller, Problem> {
+    let (_, token) = single(headers, &AUTHORIZATION)?
+        .and_then(|value| value.split_once(' '))
+        .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
+        .ok_or_else(|| issuer::invalid("missing"))?;
+    let claims = issuer.verify(token.trim()).await?;
+    let subject = claims["sub"]
+        .as_str()
+        .filter(|subject| !subject.is_empty())
+        .ok_or_else(|| issuer::invalid("no subject"))?;
+    let id = subject
+        .parse()
+        .unwrap_or_else(|_| Uuid::new_v5(&Uuid::NAMESPACE_OID, subject.as_bytes()));
+    Ok(Caller::new(Some(id)).with_claims(claims))
 }
