@@ -40,7 +40,8 @@ pub struct DatabaseArgs {
     #[arg(long, env, hide_env_values = true)]
     pub database_url: String,
     /// Maximum number of database connections of one process. In a service, requests that write may
-    /// hold 40% of the connections, requests that read 20%, and event handlers 20%.
+    /// hold 40% of the connections, requests that read 20%, and event handlers 20%. So with 20
+    /// connections, four GET requests run at once, apart from routes that extract NoDatabase.
     #[arg(long, env, default_value_t = 20, value_parser = clap::value_parser!(u32).range(4..))]
     pub database_pool: u32,
     /// How long a statement waits for a lock before the statement fails.

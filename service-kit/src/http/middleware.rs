@@ -18,7 +18,6 @@ use outbox_core::EventContext;
 use outbox_core::db::{ConnectionFailure, DbErrorClass, on_live_connection};
 use outbox_core::telemetry::{Health, TRACE, mark_failed, may_export_spans};
 use sqlx::PgPool;
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tower_http::catch_panic::CatchPanicLayer;
 use tower_http::request_id::{
@@ -32,15 +31,12 @@ use crate::config::HttpArgs;
 use crate::health::{CONNECTIONS, REQUESTS, START, STOP};
 use crate::http::auth::{Issuer, PublicRoute, authenticate};
 use crate::http::headers::{is_visible_ascii, single};
-use crate::http::load_shed::LoadShed;
 use crate::http::problem::{Cause, Problem};
+use crate::http::read_limit::{ReadLimits, limit_reads};
 use crate::http::refusals::{Refusal, Refusals};
 use crate::http::routes::Routes;
 use crate::telemetry::metrics::HTTP_SECONDS;
 use crate::telemetry::traces;
-
-/// How long a read waits for its turn at the connections.
-const READ_QUEUE_TIMEOUT: Duration = Duration::from_secs(3);
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
@@ -54,10 +50,6 @@ pub fn with_middleware(
     read_connections: u32,
     issuer: Option<Arc<Issuer>>,
 ) -> Router {
-    let reads = ReadLimits {
-        load: LoadShed::new(read_connections),
-        connections: Arc::new(Semaphore::new(read_connections as usize)),
-    };
     // The first one is the outermost.
     let layers = (
         map_request(drop_invalid_request_id),
@@ -71,7 +63,7 @@ pub fn with_middleware(
         from_fn_with_state(health, admission_control),
         map_request_with_state(issuer, authenticate),
         map_request(refuse_impossible_keys),
-        from_fn_with_state(reads, limit_reads),
+        from_fn_with_state(ReadLimits::new(read_connections), limit_reads),
         from_fn_with_state(db, retry_reads),
         map_response(explain_missing_route),
     );
@@ -347,32 +339,6 @@ async fn admission_control(State(health): State<Health>, request: Request, next:
             .insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
     response
-}
-
-#[derive(Debug, Clone)]
-struct ReadLimits {
-    load: LoadShed,
-    /// Slow reads must leave the other connections of the pool to writes and handlers.
-    connections: Arc<Semaphore>,
-}
-
-/// Writes are limited in `run_detached`, after their body has arrived, so that a slow client holds
-/// no permit.
-async fn limit_reads(
-    State(limits): State<ReadLimits>,
-    request: Request,
-    next: Next,
-) -> Result<Response, Problem> {
-    if !request.method().is_safe() {
-        return Ok(next.run(request).await);
-    }
-    let _admitted = limits.load.admit().await?;
-    let Ok(_connection) = timeout(READ_QUEUE_TIMEOUT, limits.connections.acquire()).await else {
-        let refusal = Refusal::Database(DbErrorClass::Unavailable);
-        let detail = "the service has no free connection to its database; retry later";
-        return Err(Problem::refused(refusal, detail));
-    };
-    Ok(next.run(request).await)
 }
 
 /// A read has no effect, so a read that has met a closed connection runs again as a whole. For a

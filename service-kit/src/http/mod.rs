@@ -12,6 +12,7 @@ mod objects_only;
 mod openapi;
 pub(crate) mod probe;
 mod problem;
+mod read_limit;
 mod refusals;
 pub(crate) mod routes;
 pub(crate) mod server;
@@ -35,6 +36,7 @@ pub use self::body::{JsonBody, RawBody};
 pub use self::headers::{is_visible_ascii, single};
 use self::load_shed::LoadShed;
 pub use self::problem::Problem;
+pub use self::read_limit::NoDatabase;
 
 /// Rejects any query parameter with 400.
 #[derive(Debug, Deserialize, FromRequestParts)]
