@@ -12,7 +12,7 @@ use test_support::{Nats, Service, TEMPLATE, eventually, free_port, http_client};
 use tokio::net::TcpListener;
 
 use crate::issuer::Issuer;
-use crate::{put_parcel, start_template};
+use crate::{await_log_line, put_parcel, start_template};
 
 /// Starts a service that exports its spans at once, and makes one span.
 async fn export_to(nats: &Nats, endpoint: &str) -> Service {
@@ -26,15 +26,6 @@ async fn export_to(nats: &Nats, endpoint: &str) -> Service {
     let put = put_parcel(&http_client(), &service.url(""));
     assert_eq!(put.send().await.unwrap().status(), 201);
     service
-}
-
-async fn await_log_line(service: &Service, part: &str) -> String {
-    eventually(WAIT_TIMEOUT, part, async || {
-        let log = service.log();
-        let line = log.lines().find(|line| line.contains(part));
-        line.map(str::to_owned).ok_or(service.log_tail())
-    })
-    .await
 }
 
 #[tokio::test]

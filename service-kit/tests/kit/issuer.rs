@@ -1,4 +1,4 @@
-//! What a service does when its token issuer is down, or has another time.
+//! What a service does when its token issuer is down, has another time, or differs from its settings.
 
 use std::sync::{Arc, Mutex};
 
@@ -136,4 +136,28 @@ async fn the_issuers_clock_may_be_a_minute_ahead() {
 
     assert_eq!(put_status(&service, &issuer.token(None, 59)).await, 201);
     assert_eq!(put_status(&service, &issuer.token(None, 100)).await, 401);
+}
+
+#[tokio::test]
+async fn good_tokens_that_a_wrong_setting_refuses_cause_one_warning_and_forged_tokens_none() {
+    let issuer = Issuer::start().await;
+    let forger = Issuer::start().await;
+    for (setting, signer, warnings) in [
+        ("OIDC_AUDIENCE", &issuer, 1),
+        ("OIDC_ISSUER", &issuer, 1),
+        ("OIDC_ISSUER", &forger, 0),
+    ] {
+        let nats = Nats::start().await.unwrap();
+        let mistake = [(setting, "https://mistyped.example")];
+        let service = issuer.start_service(&nats, &mistake).await;
+        service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+        for _ in 0..5 {
+            assert_eq!(put_status(&service, &signer.token(None, 0)).await, 401);
+        }
+
+        service.terminate(WAIT_TIMEOUT).await.unwrap();
+        let log = service.log();
+        let warning = format!("differs from {setting}");
+        assert_eq!(log.matches(&warning).count(), warnings, "{log}");
+    }
 }

@@ -19,7 +19,8 @@ mod shutdown;
 mod streams;
 
 use serde_json::json;
-use test_support::{Nats, RequestBuilder, Service, TEMPLATE, new_database};
+use test_support::things::WAIT_TIMEOUT;
+use test_support::{Nats, RequestBuilder, Service, TEMPLATE, eventually, new_database};
 use uuid::Uuid;
 
 /// The two kinds of program that service-kit runs: a service, and a relay on its own.
@@ -32,6 +33,15 @@ async fn start_template(nats: &Nats, settings: &[(&str, &str)]) -> Service {
     Service::start(TEMPLATE, &[&needed, settings].concat())
         .await
         .unwrap()
+}
+
+async fn await_log_line(service: &Service, part: &str) -> String {
+    eventually(WAIT_TIMEOUT, part, async || {
+        let log = service.log();
+        let line = log.lines().find(|line| line.contains(part));
+        line.map(str::to_owned).ok_or(service.log_tail())
+    })
+    .await
 }
 
 fn new_parcel_path() -> String {

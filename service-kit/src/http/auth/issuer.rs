@@ -1,10 +1,13 @@
 //! An OpenID Connect issuer and its cached keys (JWKS).
 
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
 use jsonwebtoken::crypto::aws_lc;
+use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::jwk::{Jwk, JwkSet};
 use jsonwebtoken::{Algorithm, DecodingKey, Validation, decode, decode_header};
 use outbox_core::BoxError;
@@ -41,6 +44,8 @@ pub struct Issuer {
     client: Client,
     keys: watch::Sender<JwkSet>,
     refresh: Notify,
+    /// Allows one warning a minute for each setting.
+    warnings: DefaultKeyedRateLimiter<&'static str>,
 }
 
 impl Issuer {
@@ -67,6 +72,7 @@ impl Issuer {
             client,
             keys,
             refresh: Notify::new(),
+            warnings: RateLimiter::keyed(Quota::per_minute(NonZeroU32::MIN)),
         }))
     }
 
@@ -82,7 +88,34 @@ impl Issuer {
         validation.set_audience(&[&self.audience]);
         validation.set_required_spec_claims(&["iss", "aud", "exp"]);
         validation.validate_nbf = true;
-        Ok(decode(token, &key, &validation).map_err(invalid)?.claims)
+        let verified = decode(token, &key, &validation)
+            .inspect_err(|error| self.warn_of_wrong_setting(error.kind()))
+            .map_err(invalid)?;
+        Ok(verified.claims)
+    }
+
+    /// With a wrong audience or issuer in its settings, a service is ready and refuses every token.
+    /// jsonwebtoken checks the claims only after the signature, so a forged token causes no warning.
+    /// But a token for another API of the same issuer does, so the health status does not change.
+    fn warn_of_wrong_setting(&self, error: &ErrorKind) {
+        let claim = match error {
+            ErrorKind::InvalidAudience => "aud",
+            ErrorKind::InvalidIssuer => "iss",
+            ErrorKind::MissingRequiredClaim(claim) => claim,
+            _ => return,
+        };
+        let (setting, expected) = match claim {
+            "aud" => ("OIDC_AUDIENCE", &self.audience),
+            "iss" => ("OIDC_ISSUER", &self.url),
+            _ => return,
+        };
+        if self.warnings.check_key(&setting).is_ok() {
+            tracing::warn!(
+                expected,
+                "refused a token with a good signature, because its claim {claim} is missing or \
+                 differs from {setting}; if your clients get 401, check that setting"
+            );
+        }
     }
 
     /// An unknown id may be a new key, so it waits for a refresh.
