@@ -140,6 +140,8 @@ impl Broker {
             .iter()
             .map(|server| format!("{}:{}", server.host(), server.port()))
             .collect();
+        let hosts: Arc<str> = hosts.join(",").into();
+        let logged_hosts = hosts.clone();
         let (sender, connected) = watch::channel(());
         let last_report = Arc::<Mutex<String>>::default();
         let last = last_report.clone();
@@ -150,6 +152,7 @@ impl Broker {
             .retry_on_initial_connect()
             .max_reconnects(None)
             .event_callback(report_events(
+                hosts.clone(),
                 sender,
                 last_report.clone(),
                 are_replies_denied.clone(),
@@ -167,7 +170,11 @@ impl Broker {
                         &format!("{REFUSED}: check the user and the password or token"),
                     );
                 if !error.is_empty() && replace(&mut *lock(&last), error.clone()) != error {
-                    tracing::warn!(error, "the broker cannot be reached");
+                    tracing::warn!(
+                        servers = &*logged_hosts,
+                        error,
+                        "the broker cannot be reached"
+                    );
                 }
                 ready(None)
             })
@@ -178,7 +185,7 @@ impl Broker {
             client,
             api_prefix: "$JS.API".into(),
             connected,
-            servers: hosts.join(",").into(),
+            servers: hosts,
             last_report,
             are_replies_denied,
         })
@@ -490,6 +497,7 @@ pub fn url_credentials(url: &str) -> Result<Auth, BrokerError> {
 /// the client's events. A problem is not logged again if it repeats the previous report, so that a
 /// long outage does not flood the log.
 fn report_events(
+    servers: Arc<str>,
     connected: watch::Sender<()>,
     last: Arc<Mutex<String>>,
     are_replies_denied: Arc<AtomicBool>,
@@ -521,7 +529,7 @@ fn report_events(
                 return ready(());
             }
             async_nats::Event::ClientError(error) if changed => {
-                tracing::warn!(%error, "the broker cannot be reached")
+                tracing::warn!(servers = &*servers, %error, "the broker cannot be reached")
             }
             other => tracing::debug!(event = %other, "broker client"),
         }

@@ -146,3 +146,18 @@ async fn an_account_that_requires_a_stream_size_names_the_setting() {
     let service = start_template(&nats, &[]).await;
     await_log_line(&service, "set STREAM_MAX_BYTES").await;
 }
+
+#[tokio::test]
+async fn a_broker_that_cannot_be_reached_is_logged_with_its_address_and_without_its_login() {
+    for address in ["127.0.0.1:1", "broker.invalid:4222"] {
+        let url = format!("nats://shop:hunter2@{address}");
+        let settings = [UNREACHABLE_DATABASE, ("NATS_URL", &url)];
+        let service = Service::start(TEMPLATE, &settings).await.unwrap();
+        let line = await_log_line(&service, "the broker cannot be reached").await;
+        assert!(line.contains(address), "{line}");
+        assert!(
+            !line.contains("shop") && !line.contains("hunter2"),
+            "{line}"
+        );
+    }
+}
