@@ -327,6 +327,11 @@ async fn only_the_customers_input_declines_an_order() {
         create(400, used).await,
         GatewayError::Rejected("payment_method_already_used".to_owned())
     );
+    let missing = |param| json!({"type": "invalid_request_error", "code": "parameter_missing", "param": param});
+    assert_eq!(
+        create(400, missing("source")).await,
+        GatewayError::Rejected("payment_method_needs_customer".to_owned())
+    );
     for (status, error) in [
         (
             401,
@@ -336,6 +341,7 @@ async fn only_the_customers_input_declines_an_order() {
             400,
             json!({"type": "invalid_request_error", "code": "testmode_charges_only"}),
         ),
+        (400, missing("return_url")),
         (400, json!({"type": "idempotency_error"})),
         (
             409,

@@ -153,6 +153,13 @@ impl ApiError {
                 Some("amount_too_small" | "amount_too_large")
             )
             || self.is_used_payment_method()
+            || self.is_saved_card()
+    }
+
+    /// Returns true if the payment method belongs to a Stripe customer, whose id we do not send.
+    /// Stripe is reported to name the parameter `source` then, although no request of ours has it.
+    fn is_saved_card(&self) -> bool {
+        self.code.as_deref() == Some("parameter_missing") && self.param.as_deref() == Some("source")
     }
 
     /// Returns true if the payment method has been used before. A payment method that belongs to no
@@ -167,6 +174,9 @@ impl ApiError {
     pub fn reason(&self) -> &str {
         if self.is_used_payment_method() {
             return "payment_method_already_used";
+        }
+        if self.is_saved_card() {
+            return "payment_method_needs_customer";
         }
         let candidates = [&self.decline_code, &self.code, &self.kind];
         candidates
