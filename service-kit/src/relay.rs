@@ -18,7 +18,7 @@ use crate::config::{
 use crate::db::migrate::migrate_command;
 use crate::db::pool::relay_pool;
 use crate::health::check_health;
-use crate::http::admin::admin;
+use crate::http::admin::{Program, admin};
 use crate::http::server::bind;
 use crate::start::{StartError, run_program};
 use crate::supervisor::{Supervisor, retry_setup};
@@ -129,7 +129,7 @@ async fn run(config: Config) -> Result<ExitCode, StartError> {
     let broker = Arc::new(OnceLock::new());
     process.serve_admin(
         bind("ADMIN_ADDR", config.admin_addr).await?,
-        admin(process.health(), db.clone(), broker.clone()),
+        admin(Program::Relay, process.health(), db.clone(), broker.clone()),
     );
     let find_stream = || {
         with_db_timeout(async {

@@ -31,7 +31,7 @@ use crate::db::pool::Pools;
 use crate::db::shrink::shrink_loop;
 use crate::health::{SIGNING_KEYS, check_health};
 use crate::http::WriteTasks;
-use crate::http::admin::{admin, public_readiness};
+use crate::http::admin::{Program, admin, public_readiness};
 use crate::http::auth::Issuer;
 use crate::http::load_shed::LoadShed;
 use crate::http::middleware::with_middleware;
@@ -476,7 +476,7 @@ async fn serve_admin(
     broker: &Broker,
 ) -> Result<Router, StartError> {
     let broker = Arc::new(broker.clone().into());
-    let routes = admin(process.health(), state.db.clone(), broker);
+    let routes = admin(Program::Service, process.health(), state.db.clone(), broker);
     process.serve_admin(bind("ADMIN_ADDR", config.admin_addr).await?, routes.clone());
     Ok(routes)
 }

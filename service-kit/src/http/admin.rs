@@ -29,13 +29,34 @@ const BROKER: &str = "broker";
 
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long a scrape waits for the check of readiness.
+const SCRAPE_WAIT: Duration = Duration::from_millis(250);
+
+/// The kind of program that serves the admin routes.
+#[derive(Debug, Clone, Copy)]
+pub enum Program {
+    Service,
+    Relay,
+}
+
 /// The admin routes. `broker` may be set later.
-pub fn admin(health: Health, db: PgPool, broker: Arc<OnceLock<Broker>>) -> Router {
+pub fn admin(
+    program: Program,
+    health: Health,
+    db: PgPool,
+    broker: Arc<OnceLock<Broker>>,
+) -> Router {
+    // A relay has the label `service` of its service. If the relay exported its readiness, it would
+    // hide that no instance of the API is ready.
+    let scrape = match program {
+        Program::Service => get(render_metrics_with_readiness),
+        Program::Relay => get(render_metrics),
+    };
     Router::new()
         .route("/health/live", get(|| async { "live\n" }))
         .route("/health/status", get(status))
         .route("/health/ready", get(ready))
-        .route("/metrics", get(render_metrics))
+        .route("/metrics", scrape)
         .with_state(Admin {
             health,
             db,
@@ -145,6 +166,23 @@ fn respond(
         body["warnings"] = json!(warnings);
     }
     (code, Json(body))
+}
+
+/// Each scrape checks the readiness, so the gauge needs neither requests nor a probe.
+///
+/// The check has a task of its own, because a database that hangs must not delay the scrape. That
+/// task ends with its ping, and the next scrape then shows its result.
+async fn render_metrics_with_readiness(State(admin): State<Admin>) -> impl IntoResponse {
+    let gauge = ::metrics::gauge!(metrics::READY);
+    let check = tokio::spawn({
+        let admin = admin.clone();
+        async move {
+            let is_ready = readiness_failures(reasons(&admin).await).is_empty();
+            gauge.set(f64::from(is_ready));
+        }
+    });
+    let _ = tokio::time::timeout(SCRAPE_WAIT, check).await;
+    render_metrics(State(admin)).await
 }
 
 async fn render_metrics(State(admin): State<Admin>) -> impl IntoResponse {

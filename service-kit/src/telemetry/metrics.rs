@@ -10,6 +10,7 @@ outbox_core::metrics_table! {
     HTTP_SECONDS: Histogram "http_request_duration_seconds" ["method", "route", "status"] "Duration of HTTP requests, by route template. Status 499: the client disconnected first.";
     LOG_DROPPED: Counter "log_dropped_lines_total" [] "Log lines dropped because standard error was blocked or failed.";
     BUILD_INFO: Gauge "process_build_info" ["program", "version"] "Always 1. The labels say which release runs.";
+    READY: Gauge "process_ready" [] "1 if /health/ready succeeds, and otherwise 0. A separate relay does not have this gauge.";
     TASK_UP: Gauge "process_task_up" ["task"] "1 while a supervised task runs, 0 when it has ended.";
 }
 

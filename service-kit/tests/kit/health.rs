@@ -1,14 +1,51 @@
-//! How failing requests change the health of a service.
+//! How failures change the health of a service, and its gauge of readiness.
 
 use std::time::{Duration, Instant};
 
 use sqlx::PgPool;
 use test_support::processes::await_unhealthy;
-use test_support::requests::send;
+use test_support::requests::{send, try_send};
 use test_support::rows::run;
 use test_support::things::WAIT_TIMEOUT;
-use test_support::{Nats, Postgres, Service, http_client};
+use test_support::{
+    Nats, Postgres, Proxy, Service, TEMPLATE, eventually, http_client, new_database,
+};
 use uuid::Uuid;
+
+/// Scrapes until the gauge has this value. A scrape counts only if it takes less than the two seconds
+/// for which `/health/ready` waits for the database.
+pub async fn await_ready_gauge(service: &Service, value: u8) {
+    let expected = format!("process_ready {value}");
+    eventually(WAIT_TIMEOUT, &expected, async || {
+        let scrape = http_client().get(service.admin_url("/metrics"));
+        let page = try_send(scrape.timeout(Duration::from_secs(1))).await;
+        let page = page.map_err(|error| error.to_string())?.body;
+        page.lines()
+            .any(|line| line == expected)
+            .then_some(())
+            .ok_or(page)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_service_exports_its_readiness_while_its_database_hangs_and_a_relay_exports_none() {
+    let nats = Nats::start().await.unwrap();
+    let database = new_database("parcels").await.unwrap();
+    let (database, proxy) = Proxy::of(&database).await.unwrap();
+    let settings = [("DATABASE_URL", &*database), ("NATS_URL", nats.url())];
+    let service = Service::start(TEMPLATE, &settings).await.unwrap();
+    await_ready_gauge(&service, 1).await;
+    proxy.hold(true);
+    await_ready_gauge(&service, 0).await;
+    proxy.hold(false);
+    await_ready_gauge(&service, 1).await;
+
+    let relay = Service::start("outbox-relay", &settings).await.unwrap();
+    relay.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+    let page = send(http_client().get(relay.admin_url("/metrics"))).await;
+    assert!(!page.body.contains("process_ready"), "{page:?}");
+}
 
 #[tokio::test]
 #[ignore = "long drill"]

@@ -14,6 +14,7 @@ use test_support::things::WAIT_TIMEOUT;
 use test_support::{Nats, Service, eventually, http_client};
 use tokio::net::TcpListener;
 
+use crate::health::await_ready_gauge;
 use crate::{put_parcel, start_template};
 
 pub struct Issuer {
@@ -101,8 +102,10 @@ async fn a_service_is_unready_until_it_has_keys_and_its_other_tasks_run_meanwhil
         jetstream.get_stream("PARCELS").await
     })
     .await;
+    await_ready_gauge(&service, 0).await;
 
     issuer.list_key();
+    await_ready_gauge(&service, 1).await;
     service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     assert_eq!(put_status(&service, &issuer.token(None, 0)).await, 201);
 }
