@@ -223,8 +223,22 @@ spec:
             summary: "{{ $labels.job }} has no instance"
             runbook_url: docs/runbook.md#serviceabsent
 
-        # While a service cannot reach its database, the service's gauges keep their last values, so the alerts on those
-        # gauges miss the fault. The failing requests reveal it.
+        # While a service cannot reach its database, most of its gauges keep their last values. And an unready instance
+        # gets no requests, so it counts no failed ones. Only this alert lasts as long as such an outage.
+        #
+        # Without last_over_time, a failed scrape or a restart would end the alert. The last condition is for instances
+        # that do not have the gauge, because their library is older than 0.4.5. They serve on during a halted rollout.
+        - alert: ServiceUnready
+          expr: |
+            group by (namespace, service) (last_over_time(process_ready[5m]) == 0)
+            unless on (namespace, service) process_ready == 1
+            unless on (namespace, service) (up{job=~".+-service"} == 1 unless on (namespace, job, instance) process_ready)
+          for: 2m
+          labels: { severity: critical }
+          annotations:
+            summary: "{{ $labels.service }} has no ready instance"
+            runbook_url: docs/runbook.md#serviceunready
+
         - alert: RequestsFailing
           expr: sum by (namespace, service) (rate(http_request_duration_seconds_count{status=~"5.."}[5m])) > 0
           for: 2m

@@ -464,6 +464,45 @@ tests:
               summary: "order-relay at waits or one of its tasks is down"
               runbook_url: docs/runbook.md#taskdown
 
+  - name: a service without a ready instance fires for as long as the outage lasts
+    interval: 1m
+    input_series:
+      # Both instances fail after minute 1, and restart in minute 7. One is ready again in minute 20.
+      - { series: 'process_ready{namespace="live", service="a", job="a-service", instance="1"}', values: 1 1 0x4 stale 0x11 1 }
+      - { series: 'process_ready{namespace="live", service="a", job="a-service", instance="2"}', values: 1 1 0x4 stale 0x12 }
+      - { series: 'up{namespace="live", service="a", job="a-service", instance="1"}', values: 1x6 0 1x12 }
+      - { series: 'up{namespace="live", service="a", job="a-service", instance="2"}', values: 1x6 0 1x12 }
+      # Neither the relay nor another installation hides the outage.
+      - { series: 'up{namespace="live", service="a", job="a-relay", instance="3"}', values: 1x20 }
+      - { series: 'process_ready{namespace="staging", service="a", job="a-service", instance="4"}', values: 1x20 }
+    alert_rule_test:
+      - { alertname: ServiceUnready, eval_time: 3m, exp_alerts: [] }
+      - alertname: ServiceUnready
+        eval_time: 4m
+        exp_alerts: &unready
+          - exp_labels: { namespace: live, service: a, severity: critical }
+            exp_annotations:
+              summary: "a has no ready instance"
+              runbook_url: docs/runbook.md#serviceunready
+      - { alertname: ServiceUnready, eval_time: 8m, exp_alerts: *unready }
+      - { alertname: ServiceUnready, eval_time: 19m, exp_alerts: *unready }
+      - { alertname: ServiceUnready, eval_time: 20m, exp_alerts: [] }
+
+  - name: a rolling deploy, a halted rollout and a short failover leave a service ready enough
+    interval: 1m
+    input_series:
+      - { series: 'process_ready{service="rolling", instance="old"}', values: 1 1 1 0 stale }
+      - { series: 'process_ready{service="rolling", instance="new"}', values: 0 0 0 1x7 }
+      - { series: 'process_ready{service="halted", instance="old"}', values: 1x10 }
+      - { series: 'process_ready{service="halted", instance="new"}', values: 0x10 }
+      - { series: 'up{service="upgrade", job="a-service", instance="without-the-gauge"}', values: 1x10 }
+      - { series: 'process_ready{service="upgrade", job="a-service", instance="new"}', values: 0x10 }
+      - { series: 'process_ready{service="failover", instance="1"}', values: 1 0 0 1x7 }
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertname="ServiceUnready", alertstate="firing"}[10m])
+        eval_time: 10m
+        exp_samples: []
+
   - name: server errors fire, client errors do not
     interval: 1m
     input_series:

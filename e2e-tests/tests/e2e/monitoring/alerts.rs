@@ -379,6 +379,7 @@ impl Fixture {
     async fn cut_database(&self) {
         self.db_proxy.refuse(true);
         self.db_proxy.cut();
+        self.fires("ServiceUnready", "isolated").await;
         let place_orders =
             async || assert_ne!(self.place_on_isolated().await, Some(StatusCode::CREATED));
         self.fires_while("RequestsFailing", "isolated", place_orders)
