@@ -27,6 +27,9 @@
 pub mod browser;
 #[doc(hidden)]
 pub mod catalog;
+#[cfg(feature = "collector")]
+#[doc(hidden)]
+pub mod collector;
 #[cfg(feature = "fixtures")]
 pub mod contracts;
 #[doc(hidden)]

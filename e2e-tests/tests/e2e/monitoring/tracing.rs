@@ -1,88 +1,13 @@
 //! Tracing: one trace from the request to everything that follows from it.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
-
-use axum::Router;
-use axum::body::Bytes;
-use axum::extract::State;
-use axum::routing::post;
 use e2e_tests::{MockGateway, Order, Pair, Reply, Service};
-use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
-use opentelemetry_proto::tonic::common::v1::any_value::Value;
-use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
-use prost::Message;
 use serde_json::json;
+use test_support::collector::{Collector, Span, SpanKind};
 use test_support::{eventually, http_client};
-use tokio::net::TcpListener;
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::orders::refuse_charges_of;
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Span {
-    service: String,
-    kind: SpanKind,
-    trace: Vec<u8>,
-    id: Vec<u8>,
-    parent: Vec<u8>,
-    links: Vec<Vec<u8>>,
-    attributes: BTreeSet<String>,
-}
-
-type Spans = Arc<Mutex<BTreeMap<String, Vec<Span>>>>;
-
-/// A receiver of OTLP over HTTP that keeps the spans by name. A duplicate delivery has a span of
-/// its own.
-async fn receiver() -> (String, Spans) {
-    let spans = Spans::default();
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://{}", listener.local_addr().unwrap());
-    let router = Router::new()
-        .route("/v1/traces", post(receive))
-        .with_state(spans.clone());
-    tokio::spawn(axum::serve(listener, router).into_future());
-    (url, spans)
-}
-
-async fn receive(State(spans): State<Spans>, body: Bytes) {
-    let request = ExportTraceServiceRequest::decode(body).expect("it is OTLP");
-    for resource in request.resource_spans {
-        let attributes = resource.resource.unwrap_or_default().attributes;
-        let name = attributes
-            .into_iter()
-            .find(|attribute| attribute.key == "service.name");
-        let Some(Value::StringValue(service)) = name.and_then(|name| name.value?.value) else {
-            panic!("no name")
-        };
-        for span in resource
-            .scope_spans
-            .into_iter()
-            .flat_map(|scope| scope.spans)
-        {
-            let received = Span {
-                service: service.clone(),
-                kind: span.kind(),
-                links: span.links.into_iter().map(|link| link.span_id).collect(),
-                attributes: span
-                    .attributes
-                    .into_iter()
-                    .map(|attribute| attribute.key)
-                    .collect(),
-                trace: span.trace_id,
-                id: span.span_id,
-                parent: span.parent_span_id,
-            };
-            spans
-                .lock()
-                .unwrap()
-                .entry(span.name)
-                .or_default()
-                .push(received);
-        }
-    }
-}
 
 /// Places an order as part of a trace.
 async fn place_traced(pair: &Pair, amount: i64, correlation_id: &str) -> Order {
@@ -108,10 +33,10 @@ async fn place_traced(pair: &Pair, amount: i64, correlation_id: &str) -> Order {
 #[tokio::test]
 #[ignore = "long drill"]
 async fn one_trace_leads_from_the_request_through_both_services_and_back() {
-    let (url, spans) = receiver().await;
+    let collector = Collector::start().await;
     let pair = Pair::builder()
         .own_servers()
-        .setting("OTEL_EXPORTER_OTLP_ENDPOINT", &url)
+        .setting("OTEL_EXPORTER_OTLP_ENDPOINT", collector.url())
         .start()
         .await;
     // Another process publishes the event than the one that took the request, and later.
@@ -175,17 +100,15 @@ async fn one_trace_leads_from_the_request_through_both_services_and_back() {
             "process PaymentCaptured",
         ),
     ];
-    let trace: Vec<u8> = 0x4bf9_2f35_77b3_4da6_a3ce_929d_0e0e_4736_u128
-        .to_be_bytes()
-        .into();
-    let request: Vec<u8> = 0x00f0_67aa_0ba9_02b7_u64.to_be_bytes().into();
+    let trace = "4bf92f3577b34da6a3ce929d0e0e4736";
+    let request = "00f067aa0ba902b7";
     for (name, service, kind, cause) in expected {
         let span = eventually(
             WAIT_TIMEOUT,
             &format!("{name} is exported as a child of {cause:?}"),
             async || {
-                let spans = spans.lock().unwrap().clone();
-                let named = |name| spans.get(name).into_iter().flatten();
+                let spans = collector.spans();
+                let named = |name: &'static str| spans.iter().filter(move |span| span.name == name);
                 let is_child = |span: &Span| match cause {
                     "" => span.parent == request,
                     _ => named(cause).any(|cause| cause.id == span.parent),
@@ -199,8 +122,8 @@ async fn one_trace_leads_from_the_request_through_both_services_and_back() {
         )
         .await;
         assert_eq!(
-            (&*span.service, span.kind, &span.trace),
-            (service, kind, &trace),
+            (&*span.service, span.kind, &*span.trace),
+            (service, kind, trace),
             "{name}"
         );
         if matches!(kind, SpanKind::Producer | SpanKind::Consumer) {
@@ -215,7 +138,7 @@ async fn one_trace_leads_from_the_request_through_both_services_and_back() {
                 "messaging.message.id",
             ] {
                 assert!(
-                    span.attributes.contains(attribute),
+                    span.attributes.contains_key(attribute),
                     "{attribute} is not in {span:?}"
                 );
             }
