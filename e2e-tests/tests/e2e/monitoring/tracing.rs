@@ -146,6 +146,41 @@ async fn one_trace_leads_from_the_request_through_both_services_and_back() {
     }
 }
 
+#[tokio::test]
+async fn a_trace_tells_a_failed_charge_from_its_retry_and_from_a_decline() {
+    let gateway = MockGateway::start(|call| match (call.attempt, call.amount()) {
+        (1, 500) => Reply::Status(500),
+        (_, 402) => Reply::Declined("generic_decline"),
+        _ => Reply::Done,
+    })
+    .await;
+    let collector = Collector::start().await;
+    let pair = Pair::builder()
+        .payment_setting("PAYMENT_GATEWAY_URL", gateway.url())
+        .payment_setting("OTEL_EXPORTER_OTLP_ENDPOINT", collector.url())
+        .payment_setting("OTEL_BSP_SCHEDULE_DELAY", "50")
+        .start()
+        .await;
+    pair.place(500, "EUR").await;
+    pair.place(402, "EUR").await;
+
+    for (charge_outcome, charge_error, attempt_outcome, attempt_error) in [
+        ("transient", Some("in_doubt"), "parked", Some("unavailable")),
+        ("done", None, "applied", None),
+        ("declined", None, "applied", None),
+    ] {
+        let has_outcome = |span: &Span| span.attribute("outcome") == Some(charge_outcome);
+        let charge = collector.await_span("charge", has_outcome).await;
+        assert_eq!(charge.error(), charge_error);
+        let is_parent = |span: &Span| span.id == charge.parent;
+        let attempt = collector
+            .await_span("process OrderCreated", is_parent)
+            .await;
+        assert_eq!(attempt.attribute("outcome"), Some(attempt_outcome));
+        assert_eq!(attempt.error(), attempt_error);
+    }
+}
+
 /// The log's lines about an event; every line of it must be JSON.
 fn lines_about(service: &Service, correlation_id: &str) -> Vec<serde_json::Value> {
     let log = service.log();
