@@ -1,11 +1,13 @@
 //! No program logs a secret of its settings or the payload of an event, even at the level `trace`,
-//! at which our dependencies log too. Each secret contains `MARKER`.
+//! at which our dependencies log too. No exported span has a payload or a token either. Each secret
+//! contains `MARKER`.
 
 use anyhow::ensure;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use e2e_tests::{MockGateway, Pair, Reply, Service};
 use reqwest::Url;
 use sqlx::PgPool;
+use test_support::collector::Collector;
 use test_support::outboxctl::{Ctl, published_outbox};
 use test_support::rows::run;
 use test_support::ui_server::UiServer;
@@ -97,7 +99,7 @@ async fn programs_at_work_log_no_secret() {
 }
 
 #[tokio::test]
-async fn no_payload_and_no_bearer_token_is_logged_in_any_encoding() {
+async fn no_payload_and_no_bearer_token_is_logged_or_exported_in_any_encoding() {
     // Base64 encodes groups of three bytes. The marker has seven, so wherever this token is in a
     // payload, one of its three markers begins with a group.
     let token = MARKER.repeat(3);
@@ -114,8 +116,11 @@ async fn no_payload_and_no_bearer_token_is_logged_in_any_encoding() {
     for (level, relay) in [("debug", "embedded"), ("trace", "cdc")] {
         // The charge fails, so `OrderCreated` is parked, and remains the newest event.
         let gateway = MockGateway::start(|_| Reply::Status(500)).await;
+        let collector = Collector::start().await;
         let pair = Pair::builder()
             .own_servers()
+            .setting("OTEL_EXPORTER_OTLP_ENDPOINT", collector.url())
+            .setting("OTEL_BSP_SCHEDULE_DELAY", "50")
             .setting("RUST_LOG", level)
             .setting("RELAY", relay)
             .payment_setting("PAYMENT_GATEWAY_URL", gateway.url())
@@ -144,6 +149,17 @@ async fn no_payload_and_no_bearer_token_is_logged_in_any_encoding() {
             for encoded in &encodings {
                 assert_absent(encoded, &service.log());
             }
+        }
+        for name in [
+            "POST /orders",
+            "publish OrderCreated",
+            "process OrderCreated",
+            "charge",
+        ] {
+            collector.await_span(name, |_| true).await;
+        }
+        for encoded in &encodings {
+            assert_absent(encoded, &collector.raw_text());
         }
     }
 }
