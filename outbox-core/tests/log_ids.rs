@@ -1,0 +1,192 @@
+//! The ids in a handler's log lines, under an application's plain subscriber. A process has only one
+//! global subscriber, so these tests need a program of their own.
+
+#![allow(clippy::unwrap_used)] // test helpers may panic
+
+use std::io::{self, Write};
+use std::sync::Mutex;
+
+use outbox_core::config::ConsumerConfig;
+use outbox_core::consumer::Consumer;
+use outbox_core::testing::envelope;
+use outbox_core::{
+    DomainEvent, Envelope, EventContext, Handler, HandlerError, Handlers, Outbox, Received,
+    StreamSpec, Subscription, Transaction,
+};
+use serde::{Deserialize, Serialize};
+use sqlx::PgPool;
+use test_support::things::{WAIT_TIMEOUT, database};
+use test_support::{Postgres, eventually};
+use tracing::Level;
+
+static LOG: Mutex<Vec<u8>> = Mutex::new(Vec::new());
+
+struct LogWriter;
+
+impl Write for LogWriter {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        LOG.lock().unwrap().write(line)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Asserts that each line with this message is within exactly these spans.
+fn assert_logged(spans: &str, message: &str) {
+    let log = String::from_utf8(LOG.lock().unwrap().clone()).unwrap();
+    assert!(log.contains(message), "{message} is not in\n{log}");
+    for line in log.lines().filter(|line| line.contains(message)) {
+        assert_eq!(line, format!(" INFO {spans}log_ids: {message}"));
+    }
+}
+
+fn assert_own_ids(events: &[Envelope]) {
+    for event in events {
+        let spans = format!(
+            "process{{correlation_id={:?} event_id={} aggregate_id={:?}}}:handle: ",
+            event.context.correlation_id, event.id, event.aggregate.key
+        );
+        assert_logged(&spans, &format!("handling {}", event.id));
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct NoteEdited;
+
+impl DomainEvent for NoteEdited {
+    const AGGREGATE: &'static str = "note";
+    const TYPE: &'static str = "NoteEdited";
+}
+
+/// An event with a correlation id of its own.
+fn edit(note: &str, sequence: i64) -> Envelope {
+    let mut event = envelope(note, sequence, &NoteEdited).unwrap();
+    event.context = EventContext::new(format!("request-{note}-{sequence}"));
+    event
+}
+
+struct OneByOne;
+
+impl Handler<NoteEdited> for OneByOne {
+    #[tracing::instrument(skip_all)]
+    async fn handle(
+        &self,
+        _: &mut Transaction,
+        event: &Received<NoteEdited>,
+    ) -> Result<(), HandlerError> {
+        tracing::info!("handling {}", event.envelope.id);
+        Ok(())
+    }
+}
+
+struct AllAtOnce;
+
+impl Handler<NoteEdited> for AllAtOnce {
+    async fn handle(
+        &self,
+        _: &mut Transaction,
+        _: &Received<NoteEdited>,
+    ) -> Result<(), HandlerError> {
+        Ok(())
+    }
+
+    async fn handle_batch(
+        &self,
+        _: &mut Transaction,
+        _: &[&Received<NoteEdited>],
+    ) -> Result<(), HandlerError> {
+        tracing::info!("handling a batch");
+        Ok(())
+    }
+}
+
+struct Application {
+    db: PgPool,
+    consumer: Consumer,
+}
+
+impl Application {
+    async fn start(handler: impl Handler<NoteEdited>) -> Self {
+        // Only the first test installs the subscriber.
+        let _ = tracing_subscriber::fmt()
+            .with_max_level(Level::INFO)
+            .with_writer(|| LogWriter)
+            .with_ansi(false)
+            .without_time()
+            .try_init();
+        let db = database(Postgres::shared().await.unwrap()).await;
+        let stream = StreamSpec {
+            name: "TEST".into(),
+            subject_prefix: "test".into(),
+            source: "/test".into(),
+        };
+        let consumer = Consumer::new(
+            Outbox::new(db.clone()),
+            Subscription::new(stream, "test"),
+            Handlers::new().on(handler),
+            ConsumerConfig::default(),
+        )
+        .unwrap();
+        Self { db, consumer }
+    }
+
+    async fn deliver(&self, events: &[Envelope]) {
+        let messages = events.iter().map(|event| event.to_message("test").unwrap());
+        self.consumer
+            .deliver(&Vec::from_iter(messages))
+            .await
+            .unwrap();
+    }
+
+    /// Waits until this many events have taken effect, and asserts that some shared a transaction.
+    async fn await_applied_together(&self, count: i64) {
+        let transactions = eventually(WAIT_TIMEOUT, "all events are applied", async || {
+            self.consumer.deliver_parked().await.unwrap();
+            let sql = "SELECT count(*), count(DISTINCT xmin::text) FROM processed_events";
+            let (applied, transactions): (i64, i64) =
+                sqlx::query_as(sql).fetch_one(&self.db).await.unwrap();
+            (applied == count).then_some(transactions).ok_or(applied)
+        })
+        .await;
+        assert!(transactions < count, "no events shared a transaction");
+    }
+}
+
+#[tokio::test]
+async fn events_in_a_shared_transaction_log_their_own_ids() {
+    let application = Application::start(OneByOne).await;
+    let events = Vec::from_iter((0..30).map(|note| edit(&format!("shared{note}"), 1)));
+    application.deliver(&events).await;
+    application.await_applied_together(30).await;
+    assert_own_ids(&events);
+}
+
+#[tokio::test]
+async fn events_in_an_aggregate_batch_log_their_own_ids() {
+    let application = Application::start(OneByOne).await;
+    let events = Vec::from_iter((1..=30).map(|sequence| edit("busy", sequence)));
+    application.deliver(&events).await;
+    application.await_applied_together(30).await;
+    assert_own_ids(&events);
+}
+
+#[tokio::test]
+async fn events_that_were_parked_behind_a_gap_log_their_own_ids() {
+    let application = Application::start(OneByOne).await;
+    let events = Vec::from_iter((1..=30).map(|sequence| edit("gap", sequence)));
+    application.deliver(&events[1..]).await;
+    application.deliver(&events[..1]).await;
+    application.await_applied_together(30).await;
+    assert_own_ids(&events);
+}
+
+#[tokio::test]
+async fn a_function_for_several_events_logs_the_ids_of_none() {
+    let application = Application::start(AllAtOnce).await;
+    let events = Vec::from_iter((0..30).map(|note| edit(&format!("batch{note}"), 1)));
+    application.deliver(&events).await;
+    application.await_applied_together(30).await;
+    assert_logged("", "handling a batch");
+}
