@@ -45,12 +45,15 @@ impl Issuer {
 
     /// Starts a service that takes this issuer's tokens.
     pub async fn start_service(&self, nats: &Nats, more: &[(&str, &str)]) -> Service {
-        let settings = [
-            ("OIDC_ISSUER", &*self.url),
+        start_template(nats, &[&self.settings(), more].concat()).await
+    }
+
+    pub fn settings(&self) -> [(&str, &str); 3] {
+        [
+            ("OIDC_ISSUER", &self.url),
             ("OIDC_JWKS_URL", &self.url),
             ("OIDC_AUDIENCE", "parcels"),
-        ];
-        start_template(nats, &[&settings, more].concat()).await
+        ]
     }
 
     fn list(&self, keys: Option<Vec<Jwk>>) {
@@ -63,7 +66,7 @@ impl Issuer {
     }
 
     /// Signs a fresh token, by a clock that is `seconds_ahead` of ours.
-    fn token(&self, key_id: Option<&str>, seconds_ahead: u64) -> String {
+    pub fn token(&self, key_id: Option<&str>, seconds_ahead: u64) -> String {
         let now = get_current_timestamp() + seconds_ahead;
         let claims = json!({"iss": self.url, "aud": "parcels", "sub": "alice", "nbf": now, "exp": now + 300});
         let mut header = Header::new(Algorithm::ES256);

@@ -1,7 +1,8 @@
 //! What service-kit does for every service.
 //!
 //! A test that needs a real process, for example to send a signal, runs the template of
-//! `cargo dev new`, because the template is the smallest service that there is.
+//! `cargo dev new`, because the template is the smallest service that there is. A test of a team's
+//! own routes, log lines and spans runs `support/notes-service`.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // test helpers may panic
 
@@ -13,6 +14,8 @@ mod hosted;
 mod issuer;
 mod json_body;
 mod output;
+mod own_routes;
+mod own_telemetry;
 mod settings;
 mod shapes;
 mod shutdown;
@@ -26,11 +29,25 @@ use uuid::Uuid;
 /// The two kinds of program that service-kit runs: a service, and a relay on its own.
 const PROGRAMS: [&str; 2] = [TEMPLATE, "outbox-relay"];
 
+const NOTES: &str = "notes-service";
+
 /// Starts the template on a new database.
 async fn start_template(nats: &Nats, settings: &[(&str, &str)]) -> Service {
-    let database = new_database("parcels").await.unwrap();
+    start(TEMPLATE, nats, settings).await
+}
+
+/// Starts notes-service on a new database and a new broker, and waits until it is ready.
+async fn start_notes(settings: &[(&str, &str)]) -> (Service, Nats) {
+    let nats = Nats::start().await.unwrap();
+    let service = start(NOTES, &nats, settings).await;
+    service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+    (service, nats)
+}
+
+async fn start(program: &str, nats: &Nats, settings: &[(&str, &str)]) -> Service {
+    let database = new_database("kit").await.unwrap();
     let needed = [("DATABASE_URL", &*database), ("NATS_URL", nats.url())];
-    Service::start(TEMPLATE, &[&needed, settings].concat())
+    Service::start(program, &[&needed, settings].concat())
         .await
         .unwrap()
 }
