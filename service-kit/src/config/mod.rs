@@ -52,7 +52,7 @@ pub struct ServiceConfig {
     #[doc(hidden)]
     pub relay: RelaySetting,
     /// URL of your OpenID Connect issuer. If you set this, every API request needs a bearer token
-    /// from that issuer.
+    /// from that issuer, unless its route is public.
     #[arg(long, env, requires = "oidc_audience")]
     pub(crate) oidc_issuer: Option<String>,
     /// The audience that a bearer token must name to be accepted.
