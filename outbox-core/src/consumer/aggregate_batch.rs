@@ -72,19 +72,26 @@ impl AggregateBatches {
         let Some(_slot) = self.slot.try_acquire().ok().filter(|_| may_start) else {
             return;
         };
+        let mut batch = Vec::new();
         let result = Box::pin(with_db_timeout(async {
             let mut waiting = lines.waiting(&first.event.aggregate);
             if first.parked.is_some() {
                 waiting.extend(self.parked_after(&first.event).await?);
             }
-            let batch = self.select(first, waiting);
+            batch = self.select(first, waiting);
             if batch.len() < MIN_EVENTS {
                 return Ok(());
             }
-            self.commit(batch).await
+            self.commit(&mut batch).await
         }));
         if let Err(error) = result.await {
+            // The other events keep their spans, and get an outcome on the main path.
+            for unclaimed in batch.iter().filter(|in_flight| in_flight.is_unclaimed()) {
+                unclaimed.span.record("outcome", "rolled_back");
+            }
+            // Any event may have caused the error, so the line must not get the ids of `first`.
             tracing::debug!(
+                parent: None,
                 %error,
                 aggregate_id = first.event.aggregate.key,
                 "a batch failed; its events are applied singly"
@@ -141,7 +148,7 @@ impl AggregateBatches {
         Ok(messages.into_iter().filter_map(read).collect())
     }
 
-    async fn commit(&self, mut batch: Vec<Arc<InFlight>>) -> Result<(), HandlerError> {
+    async fn commit(&self, batch: &mut Vec<Arc<InFlight>>) -> Result<(), HandlerError> {
         let Committer {
             outbox,
             consumer,
@@ -169,7 +176,7 @@ impl AggregateBatches {
         .await?;
         let started_at = Instant::now();
         let mut applied = 0;
-        for (in_flight, state) in std::iter::zip(&mut batch, states) {
+        for (in_flight, state) in std::iter::zip(batch.iter_mut(), states) {
             let is_done = matches!(state.verdict(&in_flight.event), Verdict::AlreadyDone(_));
             if is_done
                 || handlers.leaves_to_others(&in_flight.event, &state)
@@ -195,11 +202,11 @@ impl AggregateBatches {
             applied += 1;
         }
         batch.truncate(applied);
-        record(&mut tx, &self.committer, &batch).await?;
+        record(&mut tx, &self.committer, batch).await?;
         crash_point!("consumer.after_effect");
         tx.commit().await?;
         crash_point!("consumer.after_commit");
-        for in_flight in &batch {
+        for in_flight in batch {
             let _ = in_flight.batch_outcome.set(Outcome::Applied);
             count_outcome(&self.committer, Outcome::Applied, Some(&in_flight.event));
             if in_flight.is_unclaimed() {
