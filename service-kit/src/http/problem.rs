@@ -15,7 +15,7 @@ use utoipa::ToSchema;
 use crate::http::refusals::Refusal;
 
 /// An error as the client sees it. It never shows an internal text.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Problem {
     status: StatusCode,
     detail: String,

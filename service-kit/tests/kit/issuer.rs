@@ -56,7 +56,7 @@ impl Issuer {
         ]
     }
 
-    fn list(&self, keys: Option<Vec<Jwk>>) {
+    pub fn list(&self, keys: Option<Vec<Jwk>>) {
         *self.listed.lock().unwrap() = keys;
     }
 

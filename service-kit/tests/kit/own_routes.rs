@@ -151,6 +151,10 @@ async fn on_a_public_route_only_a_valid_token_makes_a_caller() {
         "hello, stranger"
     );
     assert_eq!(with_token("/greeting", &valid).await.body, "welcome back");
+
+    issuer.list(None);
+    let of_new_key = issuer.token(Some("new"), 0);
+    with_token("/may-access", &of_new_key).await.problem(503);
 }
 
 #[tokio::test]

@@ -88,8 +88,14 @@ impl<S: Send + Sync> FromRequestParts<S> for Caller {
     type Rejection = Response;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Response> {
-        let caller = parts.extensions.get().cloned();
-        caller.ok_or_else(|| issuer::invalid("missing or not verified").into_response())
+        if let Some(caller) = parts.extensions.get::<Self>() {
+            return Ok(caller.clone());
+        }
+        let problem = match parts.extensions.get() {
+            Some(Unverified(problem)) => problem.clone(),
+            None => issuer::invalid("this route verifies no token"),
+        };
+        Err(problem.into_response())
     }
 }
 
@@ -104,6 +110,11 @@ impl<S: Send + Sync> OptionalFromRequestParts<S> for Caller {
 /// Marks a request that axum has routed to a public route.
 #[derive(Debug, Clone)]
 pub struct PublicRoute;
+
+/// Why a request to a public route has no caller. If an outage of the issuer became a 401, a client
+/// might log its user out.
+#[derive(Clone)]
+struct Unverified(Problem);
 
 /// Protects every route except the public ones, the API documentation and those below `/webhooks/`.
 /// The sender of a webhook has no token, so its handler must verify a signature instead.
@@ -123,11 +134,17 @@ pub async fn authenticate(
         Some(issuer) => identify(&issuer, request.headers()).await,
         None => Ok(Caller::new(None)),
     };
-    // A stranger gets no caller at all, because a caller without an id may access everything.
-    if caller.is_err() && request.extensions().get::<PublicRoute>().is_some() {
-        return Ok(request);
+    let extensions = request.extensions_mut();
+    match caller {
+        Ok(caller) => {
+            extensions.insert(caller);
+        }
+        // A stranger gets no caller at all, because a caller without an id may access everything.
+        Err(problem) if extensions.get::<PublicRoute>().is_some() => {
+            extensions.insert(Unverified(problem));
+        }
+        Err(problem) => return Err(problem),
     }
-    request.extensions_mut().insert(caller?);
     Ok(request)
 }
 
