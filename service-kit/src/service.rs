@@ -227,6 +227,7 @@ impl Service {
     ///
     /// Only the methods that this router has are public. For example, you can add `GET /items` here,
     /// and `POST /items` with `with_routes`. If this router has a fallback, that is public too.
+    /// axum panics at the start if two of your routers have a fallback.
     pub fn with_public_routes(
         mut self,
         routes: impl FnOnce(&AppState) -> OpenApiRouter + Send + 'static,
