@@ -336,6 +336,7 @@ impl NewService {
             let status = name.strip_prefix(&format!("{one}_")).unwrap_or(&name);
             Scope::of([
                 ("ParcelShipped", event.clone()),
+                ("Shipped", status.to_upper_camel_case()),
                 ("shipped", status.to_owned()),
             ])
         });

@@ -133,7 +133,7 @@ async fn mark_shipped(
     run_detached(&tasks, async move {
         let mut tx = outbox.begin(&context).await?;
         let event = crate::events::ParcelShipped { parcel_id: id };
-        parcel::change_status(&mut tx, id, "shipped", &event).await?;
+        parcel::change_status(&mut tx, id, parcel::ParcelStatus::Shipped, &event).await?;
         tx.commit().await?;
         Ok::<_, parcel::ParcelError>(StatusCode::NO_CONTENT)
     })

@@ -8,13 +8,30 @@ use outbox_core::Transaction;
 use uuid::Uuid;
 
 // dev: if it publishes
+/// Where the parcel is in its life. The database and the API both write the names in snake case.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, utoipa::ToSchema, sqlx::Type)]
+#[serde(rename_all = "snake_case")]
+#[sqlx(type_name = "text", rename_all = "snake_case")]
+#[allow(missing_docs)]
+pub enum ParcelStatus {
+    New,
+    Shipped, // dev: for each action
+}
+
+impl std::fmt::Display for ParcelStatus {
+    /// Writes the name that clients know from the JSON.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        serde::Serialize::serialize(self, f)
+    }
+}
+
 /// The parcel as the service stores and shows it.
 #[derive(Debug, serde::Serialize, utoipa::ToSchema)]
 #[allow(missing_docs)]
 pub struct Parcel {
     pub id: Uuid,
     pub reference: Option<String>,
-    pub status: String,
+    pub status: ParcelStatus,
     pub version: i64,
     #[serde(with = "time::serde::rfc3339")]
     pub created_at: time::OffsetDateTime,
@@ -54,7 +71,7 @@ pub enum ParcelError {
     #[error("there is no such parcel")]
     NotFound,
     #[error("the parcel is already {0}")]
-    WrongStatus(String),
+    WrongStatus(ParcelStatus),
     #[error(transparent)]
     Transaction(#[from] outbox_core::Error),
 }
@@ -70,22 +87,29 @@ impl From<sqlx::Error> for ParcelError {
 pub async fn change_status<E: outbox_core::DomainEvent + serde::Serialize>(
     tx: &mut Transaction,
     id: Uuid,
-    status: &str,
+    status: ParcelStatus,
     event: &E,
 ) -> Result<(), ParcelError> {
     // Without the lock, two concurrent requests could both find the parcel new, and both change it.
-    let query = sqlx::query_scalar!("SELECT status FROM parcels WHERE id = $1 FOR UPDATE", id);
+    let query = sqlx::query_scalar!(
+        r#"SELECT status AS "status: ParcelStatus" FROM parcels WHERE id = $1 FOR UPDATE"#,
+        id
+    );
     let current = query.fetch_optional(&mut **tx).await?;
     let current = current.ok_or(ParcelError::NotFound)?;
     if current == status {
         return Ok(());
     }
-    if current != "new" {
+    if current != ParcelStatus::New {
         return Err(ParcelError::WrongStatus(current));
     }
-    sqlx::query!("UPDATE parcels SET status = $2 WHERE id = $1", id, status)
-        .execute(&mut **tx)
-        .await?;
+    sqlx::query!(
+        "UPDATE parcels SET status = $2 WHERE id = $1",
+        id,
+        status as ParcelStatus
+    )
+    .execute(&mut **tx)
+    .await?;
     record(tx, id, event).await?;
     // It does not matter here whether the follow-up has already happened.
     outbox_core::timeouts::cancel::<crate::follow_up::FollowUpDue>(tx, id).await?;
@@ -151,7 +175,7 @@ pub async fn record<E: outbox_core::DomainEvent + serde::Serialize>(
 pub async fn find(db: &sqlx::PgPool, id: Uuid) -> Result<Option<Parcel>, sqlx::Error> {
     let query = sqlx::query_as!(
         Parcel,
-        "SELECT id, reference, status, version, created_at FROM parcels WHERE id = $1",
+        r#"SELECT id, reference, status AS "status: ParcelStatus", version, created_at FROM parcels WHERE id = $1"#,
         id
     );
     query.fetch_optional(db).await
