@@ -184,6 +184,33 @@ mod api {
         }
     }
 
+    // dev: for each action
+    /// No route leads back to `new`, so this test calls the function behind the routes itself.
+    #[tokio::test]
+    async fn another_status_after_shipped_gets_409() {
+        use axum::response::IntoResponse;
+        use template_service::parcel::{self, ParcelStatus};
+
+        let outbox = outbox_core::Outbox::new(migrated_database().await);
+        let context = outbox_core::EventContext::new("a-test");
+        let mut tx = outbox.begin(&context).await.unwrap();
+        let id = Uuid::now_v7();
+        let event = template_service::events::ParcelShipped { parcel_id: id };
+        parcel::create(&mut tx, id, None).await.unwrap();
+        parcel::change_status(&mut tx, id, ParcelStatus::Shipped, &event)
+            .await
+            .unwrap();
+
+        let error = parcel::change_status(&mut tx, id, ParcelStatus::New, &event)
+            .await
+            .expect_err("only a new parcel may change its status");
+
+        assert_eq!(error.to_string(), "the parcel is already shipped");
+        let response = service_kit::http::Problem::from(error).into_response();
+        assert_eq!(response.status(), StatusCode::CONFLICT);
+    }
+
+    // dev: end
     #[tokio::test]
     #[ignore = "needs schemathesis"]
     async fn responses_match_the_openapi_document() {
