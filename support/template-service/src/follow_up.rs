@@ -34,8 +34,6 @@ pub async fn schedule(tx: &mut Transaction, id: Uuid) -> Result<(), outbox_core:
 
 /// Registers one handler for each type of timeout.
 pub fn handlers(url: Option<Url>) -> Handlers {
-    // The workspace builds reqwest without a provider of cryptography.
-    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let handler = FollowUpHandler {
         http: Client::new(),
         url,

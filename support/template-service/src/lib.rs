@@ -58,3 +58,14 @@ async fn start(service: Service, config: Config) -> Result<ExitCode, StartError>
         .serve(config.service)
         .await
 }
+// dev: only in the template
+
+#[cfg(test)]
+mod tests {
+    /// A team's test creates handlers, and so their clients, before any code of the library runs.
+    #[test]
+    fn an_http_client_needs_no_installed_crypto_provider() {
+        reqwest::Client::builder().build().unwrap();
+    }
+}
+// dev: end

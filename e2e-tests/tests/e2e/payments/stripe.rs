@@ -43,7 +43,6 @@ impl StripeAccount {
             "STRIPE_TEST_KEY must be a key of test mode"
         );
         // `http_client` trusts no certificate and uses no proxy, so it could not reach Stripe.
-        let _ = async_nats::rustls::crypto::aws_lc_rs::default_provider().install_default();
         let http = reqwest::Client::builder().timeout(WAIT_TIMEOUT);
         Self {
             url,
