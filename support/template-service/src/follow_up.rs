@@ -2,6 +2,13 @@
 //! service asks another system to follow the parcel up.
 //!
 //! If your service needs neither, delete this file, and then the lines that the compiler points to.
+//! The compiler does not point to these, so remove them yourself:
+//!
+//! - the column `follow_up` in the first migration, unless you have deployed that migration;
+//! - the setting `follow_up_url` in `config.rs`, and in the tests `FOLLOW_UP_URL` with its `ThirdParty`;
+//! - the dependencies `reqwest` and `tracing` in `Cargo.toml`, unless your own code uses them.
+//!
+//! Then run `cargo dev sqlx`, which removes this file's statement from `.sqlx`.
 
 use std::time::Duration;
 
