@@ -40,11 +40,8 @@ pub async fn schedule(tx: &mut Transaction, id: Uuid) -> Result<(), outbox_core:
 }
 
 /// Registers one handler for each type of timeout.
-pub fn handlers(url: Option<Url>) -> Handlers {
-    let handler = FollowUpHandler {
-        http: Client::new(),
-        url,
-    };
+pub fn handlers(http: Client, url: Option<Url>) -> Handlers {
+    let handler = FollowUpHandler { http, url };
     // Each call may take 10 s, and 16 run at once.
     let limits = CallLimits::from_timeout(Duration::from_secs(10)).with_concurrency(16);
     Handlers::new().on_external(handler, &limits)

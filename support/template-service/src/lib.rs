@@ -47,7 +47,7 @@ pub fn run() -> ExitCode {
 /// The commands `migrate` and `health` do not call this function.
 async fn start(service: Service, config: Config) -> Result<ExitCode, StartError> {
     service
-        .with_timeouts(|_| follow_up::handlers(config.follow_up_url))
+        .with_timeouts(|_| follow_up::handlers(reqwest::Client::new(), config.follow_up_url))
         // dev: for each consumed stream
         .with_consumer(samples::subscription(), |_| samples::handlers())
         // dev: end

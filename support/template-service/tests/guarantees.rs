@@ -133,6 +133,40 @@ async fn migrated_database() -> PgPool {
     db
 }
 
+/// A plain `?` on a request gives `HandlerError::Retry`, which uses up the event's attempts. The
+/// failures in a scenario are too short to show that, so test each call to another system like this.
+#[tokio::test]
+async fn a_follow_up_outlasts_a_long_outage_of_the_other_system() {
+    use outbox_core::Outcome;
+    use outbox_core::config::ConsumerConfig;
+    use outbox_core::testing::TestInbox;
+
+    let id = Uuid::now_v7();
+    let timeout = FollowUpDue { parcel_id: id };
+    let overloaded = ThirdParty::start(|| json!({})).await;
+    overloaded.refuse(id, reqwest::StatusCode::SERVICE_UNAVAILABLE, json!({}));
+    let unreachable = "http://127.0.0.1:1";
+    for url in [overloaded.url(), unreachable] {
+        let http = test_support::http_client();
+        let handlers = template_service::follow_up::handlers(http, Some(url.parse().unwrap()));
+        let db = migrated_database().await;
+        let inbox = TestInbox::new(db, handlers).await.unwrap();
+        inbox.deliver(id, 1, &timeout).await.unwrap();
+        for _ in 0..ConsumerConfig::default().max_attempts {
+            inbox.retry_parked().await.unwrap();
+        }
+
+        // A second delivery tells us what has become of the first.
+        let outcome = inbox.deliver(id, 1, &timeout).await.unwrap();
+        let errors = inbox.errors().await.unwrap();
+        assert_eq!(
+            outcome,
+            Outcome::Parked,
+            "an outage must give HandlerError::Unavailable: {errors:?}"
+        );
+    }
+}
+
 // dev: if it publishes
 #[tokio::test]
 async fn no_parcel_can_be_deleted() {
