@@ -67,7 +67,7 @@ impl ExternalHandler<FollowUpDue> for FollowUpHandler {
     /// must be the same each time.
     async fn call(&self, timeout: &Received<FollowUpDue>) -> Result<Decision, HandlerError> {
         let Some(url) = self.url.clone() else {
-            tracing::info!(?timeout.data, "FOLLOW_UP_URL is not set, so nobody is asked");
+            tracing::info!("FOLLOW_UP_URL is not set, so nobody is asked");
             return Ok(Decision::NotAsked);
         };
         let key = timeout.envelope.id;
@@ -77,7 +77,11 @@ impl ExternalHandler<FollowUpDue> for FollowUpHandler {
             .header("Idempotency-Key", key.to_string());
         let response = request.json(&timeout.data).send().await;
         let response = response.map_err(|error| HandlerError::Unavailable(error.into()))?;
-        decision_of(response.status())
+        let status = response.status();
+        // This line gets the correlation id and the ids of the event and its aggregate by itself.
+        // Keep payloads out of your logs, because they may hold personal data.
+        tracing::info!(status = status.as_u16(), "the other system has responded");
+        decision_of(status)
     }
 
     /// Stores the result of `call`, in the transaction that records the timeout as done.
