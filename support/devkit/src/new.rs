@@ -16,7 +16,7 @@ use test_support::{ShutdownSignal, TEMPLATE, cargo, service_folder, services, wo
 use walkdir::WalkDir;
 
 use crate::template::Scope;
-use crate::view::Views;
+use crate::view::{Views, is_uuid_named};
 use crate::{compose, library};
 
 const OVERLAY: &str = "deploy/production/kustomization.yaml";
@@ -475,9 +475,20 @@ fn consumed(contract: &Contract, views: &mut Views<'_>, event: &str) -> anyhow::
         ("VERSION: u32 = 1", format!("VERSION: u32 = {version}")),
         ("\"sample\"", format!("{:?}", message.aggregate_type)),
     ]);
-    scope
-        .regions
-        .insert("for each field", views.fields(event, message.schema));
+    let fields = views.fields(event, message.schema);
+    // The tests put their own id into a field such as `room_id`, if the event has one.
+    let id = format!("{}_id", message.aggregate_type.to_snake_case());
+    if fields.iter().any(|field| is_uuid_named(field, &id)) {
+        let assignment = Scope::of([("sample_id", id)]);
+        scope
+            .regions
+            .insert("if the event has its aggregate's id", vec![assignment]);
+    } else {
+        scope
+            .words
+            .insert("let mut event".into(), "let event".into());
+    }
+    scope.regions.insert("for each field", fields);
     Ok(scope)
 }
 

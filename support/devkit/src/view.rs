@@ -126,6 +126,13 @@ impl<'a> Views<'a> {
     }
 }
 
+/// Returns true if `field`, which is one of [`Views::fields`], is a required UUID with this name.
+pub(crate) fn is_uuid_named(field: &Scope, name: &str) -> bool {
+    field
+        .rename("pub sample_id: uuid::Uuid")
+        .ends_with(&format!("pub {name}: uuid::Uuid"))
+}
+
 fn optional(rust_type: String) -> String {
     if rust_type.starts_with("Option<") {
         rust_type

@@ -101,13 +101,14 @@ mod scenarios {
         harness()
             .with_setting("FOLLOW_UP_URL", other_system.url())
             .assert_survives(async |stack, id| {
+                // The example has the same ids in every run, but the assertions look for `id`. So put
+                // `id` into each field that your handler uses as a key or sends to another system.
+                let mut event = handlers::sample_taken();
+                event.sample_id = id; // dev: if the event has its aggregate's id
+
                 // These are the events 1 and 2 of one aggregate.
-                stack
-                    .publish(&subscription, id, &handlers::sample_taken())
-                    .await;
-                stack
-                    .publish(&subscription, id, &handlers::sample_taken())
-                    .await;
+                stack.publish(&subscription, id, &event).await;
+                stack.publish(&subscription, id, &event).await;
                 stack.run_timeout::<FollowUpDue>(id).await;
 
                 let count = sqlx::query_scalar("SELECT consumed_events FROM parcels WHERE id = $1");
@@ -287,7 +288,9 @@ mod handlers {
         let handlers = template_service::samples::handlers();
         let inbox = TestInbox::new(db.clone(), handlers).await.unwrap();
         let id = Uuid::now_v7();
-        let outcome = inbox.deliver(id, 1, &sample_taken()).await.unwrap();
+        let mut event = sample_taken();
+        event.sample_id = id; // dev: if the event has its aggregate's id
+        let outcome = inbox.deliver(id, 1, &event).await.unwrap();
         assert_eq!(outcome, Outcome::Applied, "{:?}", inbox.errors().await);
         let ids = sqlx::query_scalar::<_, Uuid>("SELECT id FROM parcels");
         assert_eq!(ids.fetch_all(&db).await.unwrap(), [id]);
