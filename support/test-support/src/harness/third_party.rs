@@ -138,10 +138,55 @@ impl ThirdParty {
     #[track_caller]
     pub fn assert_effects(&self, id: Uuid, expected: usize) {
         let requests = self.effects(id);
-        assert!(
-            requests.len() == expected,
-            "the third party has acted {} times instead of {expected}, once for each idempotency key; it also answers every other request with 503 or a closed connection: {requests:?}",
+        if requests.len() == expected {
+            return;
+        }
+        let mut message = format!(
+            "the third party has acted {} times instead of {expected} for the id {id}, once for each idempotency key; it also answers every other request with 503 or a closed connection: {requests:?}",
             requests.len()
         );
+        let others = self.latest_effects_without(id);
+        if requests.len() < expected && !others.is_empty() {
+            message += &format!(
+                "\nIts latest effects under other ids follow. They may belong to other runs, but if one belongs to this run, put the scenario's id into your event or request: {others:?}"
+            );
+        }
+        panic!("{message}");
+    }
+
+    /// Returns only three, because all runs of a scenario share the server.
+    fn latest_effects_without(&self, id: Uuid) -> Vec<Effect> {
+        let id = id.to_string();
+        let effects = &self.state.lock().unwrap().effects;
+        effects
+            .iter()
+            .rev()
+            .filter(|effect| !effect.mentions(&id))
+            .take(3)
+            .cloned()
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::harness::failure::catch;
+
+    #[tokio::test]
+    async fn a_missing_effect_is_reported_with_its_id_and_the_effects_under_other_ids() {
+        let server = ThirdParty::start(|| Value::Null).await;
+        let expected_id = Uuid::now_v7();
+        let sent_id = Uuid::now_v7();
+        for status in [StatusCode::SERVICE_UNAVAILABLE, StatusCode::OK] {
+            let request = crate::http_client().post(server.url()).json(&sent_id);
+            assert_eq!(request.send().await.unwrap().status(), status);
+        }
+
+        let failure = catch(async { server.assert_effects(expected_id, 1) }).await;
+
+        let message = failure.unwrap_err().to_string();
+        assert!(message.contains(&expected_id.to_string()), "{message}");
+        assert!(message.contains(&sent_id.to_string()), "{message}");
     }
 }
