@@ -28,15 +28,25 @@ async fn render(ui: Ui) -> Result<Markup, OperatorError> {
     Ok(html! {
         (problems(&services, &errors))
         @if is_empty { (first_event(ui.hint.as_deref())) } @else { (ui.backlog.chart()) }
-        @for service in &services {
+        @for service in services.iter().filter(|service| uses_its_outbox(&service.database)) {
             section {
                 h2 id=[service.database.stream.as_ref().map(|name| format!("stream-{name}"))] { "From " (service.database.service) }
                 (pipeline(&stages(service, &services)))
             }
         }
         @for service in &services { (foreign_streams(service, &services)) }
-        @for service in &services { (blocked_aggregates(&ui, &service.database)) (incidents(&ui, &service.database)) (leases(&ui, &service.database)) }
+        @for service in &services {
+            (blocked_aggregates(&ui, &service.database))
+            (incidents(&ui, &service.database))
+            @if uses_its_outbox(&service.database) { (leases(&ui, &service.database)) }
+        }
     })
+}
+
+/// A service that only consumes has no stream. If it has appended events all the same, nothing
+/// publishes them, so an operator must see its outbox.
+fn uses_its_outbox(status: &Status) -> bool {
+    status.stream.is_some() || !status.states.is_empty()
 }
 
 fn has_no_events(status: &Status) -> bool {

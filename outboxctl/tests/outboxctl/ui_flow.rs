@@ -1,4 +1,4 @@
-//! The overview of the web UI, when something needs an operator.
+//! The overview of the web UI.
 
 use std::time::Duration;
 
@@ -47,4 +47,23 @@ async fn a_problem_that_two_services_see_is_listed_once() {
     let page = ui.get("/flow").await;
     assert_eq!(page.matches("ledger is paused").count(), 1, "{page}");
     assert_eq!(page.matches("1 event failed").count(), 2, "{page}");
+}
+
+#[tokio::test]
+async fn a_service_without_a_stream_shows_its_outbox_only_if_events_wait_there() {
+    let outbox = TestOutbox::new().await;
+    let ctl = Ctl::of(&outbox).await;
+    let only_consume = "DELETE FROM outbox_source;
+         INSERT INTO inbox_subscriptions (consumer, stream) VALUES ('ledger', 'THINGS')";
+    run(&outbox.db, only_consume).await;
+
+    let page = UiServer::start(&ctl, &[]).await.get("/flow").await;
+    assert!(page.contains("No events yet"), "{page}");
+    assert!(!page.contains("<h3>Outbox</h3>"), "{page}");
+    assert!(!page.contains("Leases in"), "{page}");
+
+    outbox.append(Uuid::now_v7(), 1).await;
+    let page = UiServer::start(&ctl, &[]).await.get("/flow").await;
+    assert!(page.contains("<h3>Outbox</h3>"), "{page}");
+    assert!(page.contains("Leases in"), "{page}");
 }
