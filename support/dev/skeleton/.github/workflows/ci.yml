@@ -18,6 +18,8 @@ jobs:
           persist-credentials: false
       # If the library's repository is private, create the secret LIBRARY_CREDENTIALS with a token that may read that
       # repository, such as https://ci:TOKEN@git.example. The job then fetches over HTTPS, also in place of SSH.
+      # Create it as a Dependabot secret too, because a run for one of Dependabot's pull requests gets no Actions secrets.
+      # To update your crates, Dependabot must also read the library itself: see `registries` in its documentation.
       - name: Log in to the library's host
         env:
           CREDENTIALS: ${{ secrets.LIBRARY_CREDENTIALS }}
