@@ -29,7 +29,8 @@ fn problems(page: &File, known: &Known) -> Vec<String> {
 }
 
 /// A `rust` block quotes lines of one source file, in their order, and so does each `sql` block of
-/// the walkthrough. A `rust,no_run` block is a doctest.
+/// the walkthrough. A `rust,no_run` block is a doctest, and a `rust,ignore` block is a fragment
+/// for the reader's own code.
 fn stale_code(page: &File, known: &Known) -> impl Iterator<Item = String> {
     let fences: &[&str] = match page.path.as_str() {
         "docs/walkthrough.md" => &["```rust\n", "```sql\n"],
