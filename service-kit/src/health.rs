@@ -20,8 +20,6 @@ const TIMEOUT: Duration = Duration::from_secs(4);
 /// Requests `/health/status` from an admin listener. Unless it is healthy, prints the reasons and
 /// returns exit code 1.
 pub async fn check_health(admin_addr: SocketAddr) -> ExitCode {
-    // The client needs a crypto provider even without TLS.
-    let _ = async_nats::rustls::crypto::aws_lc_rs::default_provider().install_default();
     let request = async {
         let client = Client::builder()
             .no_proxy()

@@ -28,8 +28,6 @@ pub(crate) fn exporter(
     endpoint: &str,
     service: &str,
 ) -> Result<(SdkTracerProvider, SdkTracer), StartError> {
-    // TLS needs a provider of cryptography. A second call changes nothing.
-    let _ = async_nats::rustls::crypto::aws_lc_rs::default_provider().install_default();
     // Some providers hand out the base, and others the whole URL.
     let base = endpoint.trim_end_matches('/').trim_end_matches(TRACES_PATH);
     let endpoint = format!("{base}{TRACES_PATH}");
