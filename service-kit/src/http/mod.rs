@@ -65,7 +65,8 @@ where
 {
     let deadline = Instant::now() + tasks.response_timeout;
     let permit = tasks.limit.admit().await?;
-    let write = with_db_timeout(write).inspect(|_| drop(permit));
+    // The future of a write has many kilobytes, which each wrapper would copy without the box.
+    let write = with_db_timeout(Box::pin(write)).inspect(|_| drop(permit));
     let task = tasks.tracker.spawn(write.in_current_span());
     match timeout_at(deadline, task)
         .await
