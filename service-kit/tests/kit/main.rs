@@ -2,7 +2,7 @@
 //!
 //! A test that needs a real process, for example to send a signal, runs the template of
 //! `cargo dev new`, because the template is the smallest service that there is. A test of a team's
-//! own routes, log lines and spans runs `support/notes-service`.
+//! own routes, log lines and spans runs `support/notes-app`.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // test helpers may panic
 
@@ -29,14 +29,14 @@ use uuid::Uuid;
 /// The two kinds of program that service-kit runs: a service, and a relay on its own.
 const PROGRAMS: [&str; 2] = [TEMPLATE, "outbox-relay"];
 
-const NOTES: &str = "notes-service";
+const NOTES: &str = "notes-app";
 
 /// Starts the template on a new database.
 async fn start_template(nats: &Nats, settings: &[(&str, &str)]) -> Service {
     start(TEMPLATE, nats, settings).await
 }
 
-/// Starts notes-service on a new database and a new broker, and waits until it is ready.
+/// Starts notes-app on a new database and a new broker, and waits until it is ready.
 async fn start_notes(settings: &[(&str, &str)]) -> (Service, Nats) {
     let nats = Nats::start().await.unwrap();
     let service = start(NOTES, &nats, settings).await;

@@ -15,7 +15,7 @@ use crate::{await_log_line, start_notes};
 /// Enough for some events to share a transaction.
 const NOTE_COUNT: usize = 20;
 
-/// Each place in which notes-service calls its function `work`, and our span around that place.
+/// Each place in which notes-app calls its function `work`, and our span around that place.
 const PLACES: [(&str, &str); 5] = [
     ("route", "GET /notes/{note}"),
     ("run_detached", "PUT /notes/{note}"),
@@ -81,7 +81,7 @@ async fn each_line_has_its_own_ids_and_no_other_attribute_even_if_only_warnings_
         let event = events.iter().find(|event| event.aggregate.key == note);
         let event_id = json!(event.unwrap().id);
         let mut expected = json!({
-            "timestamp": line["timestamp"], "level": "WARN", "target": "notes_service::handlers",
+            "timestamp": line["timestamp"], "level": "WARN", "target": "notes_app::handlers",
             "message": "working", "place": place, "note": note,
             "correlation_id": format!("request-{note}"),
         });
@@ -211,7 +211,7 @@ async fn a_failed_attempt_and_a_failed_publish_are_errors_and_a_duplicate_is_non
 async fn a_subscriber_of_the_program_gets_the_ids_and_causes_one_warning() {
     for (has_own, rust_log, warnings) in [
         ("true", "info", 1),
-        ("true", "error,notes_service=warn", 1),
+        ("true", "error,notes_app=warn", 1),
         ("false", "info", 0),
     ] {
         let (service, _nats) = start_notes(&[

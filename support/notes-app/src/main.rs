@@ -29,12 +29,12 @@ fn stream() -> StreamSpec {
     StreamSpec {
         name: "NOTES".to_owned(),
         subject_prefix: "notes".to_owned(),
-        source: "/notes-service".to_owned(),
+        source: "/notes-app".to_owned(),
     }
 }
 
 fn main() -> ExitCode {
-    Service::new("notes-service", env!("CARGO_PKG_VERSION"))
+    Service::new("notes-app", env!("CARGO_PKG_VERSION"))
         .with_stream(stream())
         .run(start)
 }
@@ -46,7 +46,7 @@ async fn start(mut service: Service, config: Config) -> Result<ExitCode, StartEr
     if let Some(origin) = config.web_origin {
         service = allow_origin(service, origin);
     }
-    let subscription = Subscription::new(stream(), "notes-service");
+    let subscription = Subscription::new(stream(), "notes-app");
     // Stands for the background work of a dependency.
     let service = service.with_task("housekeeping", |_, shutdown| async move {
         drop(tracing::debug_span!("housekeeping"));
