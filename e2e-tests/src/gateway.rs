@@ -17,9 +17,8 @@ use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::net::TcpListener;
+use test_support::FakeServer;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::ledger::{Ledger, LedgerCharge, Outcome};
@@ -96,7 +95,7 @@ impl Call {
 pub struct MockGateway {
     url: String,
     server: Arc<Server>,
-    stop: CancellationToken,
+    _listener: FakeServer,
 }
 
 impl MockGateway {
@@ -110,14 +109,6 @@ impl MockGateway {
         port: u16,
         script: impl Fn(&Call) -> Reply + Send + Sync + 'static,
     ) -> Self {
-        let listener = TcpListener::bind(("127.0.0.1", port))
-            .await
-            .expect("the port is free");
-        let url = format!(
-            "http://{}",
-            listener.local_addr().expect("a listener has an address")
-        );
-        let stop = CancellationToken::new();
         let books = Books {
             key_lifetime: Duration::from_hours(24),
             ..Books::default()
@@ -130,12 +121,13 @@ impl MockGateway {
         let router = Router::new()
             .fallback(handle)
             .with_state(Arc::clone(&server));
-        tokio::spawn(
-            axum::serve(listener, router)
-                .with_graceful_shutdown(stop.clone().cancelled_owned())
-                .into_future(),
-        );
-        Self { url, server, stop }
+        let listener = FakeServer::start_at(port, |listener| axum::serve(listener, router))
+            .expect("the port is free");
+        Self {
+            url: listener.url(),
+            server,
+            _listener: listener,
+        }
     }
 
     /// Forgets each idempotency key this long after its response. The default is 24 hours, as at
@@ -217,12 +209,6 @@ impl MockGateway {
             *counts.entry(charge.order_id).or_default() += 1;
         }
         counts.values().filter(|count| **count > 1).count()
-    }
-}
-
-impl Drop for MockGateway {
-    fn drop(&mut self) {
-        self.stop.cancel();
     }
 }
 

@@ -14,10 +14,8 @@ use axum::extract::{Form, State};
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::{Json, Router};
 use serde_json::{Value, json};
-use test_support::{Service, http_client};
-use tokio::net::TcpListener;
+use test_support::{FakeServer, Service, http_client};
 use tokio::sync::watch;
-use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
 use crate::ledger::LedgerCharge;
@@ -78,7 +76,7 @@ pub enum StripeReply {
 pub struct FakeStripe {
     url: String,
     server: Arc<Server>,
-    _task: AbortOnDropHandle<std::io::Result<()>>,
+    _listener: FakeServer,
 }
 
 impl FakeStripe {
@@ -86,10 +84,6 @@ impl FakeStripe {
     pub async fn start(
         script: impl Fn(&StripeCall) -> StripeReply + Send + Sync + 'static,
     ) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0")
-            .await
-            .expect("a port is free");
-        let address = listener.local_addr().expect("a listener has an address");
         let server = Arc::new(Server {
             books: Mutex::default(),
             script: Box::new(script),
@@ -98,12 +92,12 @@ impl FakeStripe {
         let router = Router::new()
             .fallback(handle)
             .with_state(Arc::clone(&server));
+        let listener =
+            FakeServer::start(|listener| axum::serve(listener, router)).expect("a port is free");
         Self {
-            url: format!("stripe+http://{address}"),
+            url: format!("stripe+{}", listener.url()),
             server,
-            _task: AbortOnDropHandle::new(tokio::spawn(
-                axum::serve(listener, router).into_future(),
-            )),
+            _listener: listener,
         }
     }
 

@@ -8,8 +8,7 @@ use axum::http::StatusCode;
 use axum::routing::post;
 use test_support::processes::{UNREACHABLE_DATABASE, await_unhealthy, startup_error};
 use test_support::things::WAIT_TIMEOUT;
-use test_support::{Nats, Service, TEMPLATE, eventually, free_port, http_client};
-use tokio::net::TcpListener;
+use test_support::{FakeServer, Nats, Service, TEMPLATE, eventually, free_port, http_client};
 
 use crate::issuer::Issuer;
 use crate::{await_log_line, put_parcel, start_template};
@@ -43,10 +42,9 @@ async fn spans_have_the_configured_name_and_their_refusal_is_logged() {
         bodies.lock().unwrap().extend(body);
         StatusCode::UNAUTHORIZED
     };
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let endpoint = format!("http://{}/v1/traces", listener.local_addr().unwrap());
-    let receiver = Router::new().route("/v1/traces", post(refuse));
-    tokio::spawn(axum::serve(listener, receiver).into_future());
+    let router = Router::new().route("/v1/traces", post(refuse));
+    let receiver = FakeServer::start(|listener| axum::serve(listener, router)).unwrap();
+    let endpoint = format!("{}/v1/traces", receiver.url());
 
     let nats = Nats::start().await.unwrap();
     let service = export_to(&nats, &endpoint).await;

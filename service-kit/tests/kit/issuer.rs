@@ -11,8 +11,7 @@ use serde_json::json;
 use test_support::processes::await_unhealthy;
 use test_support::requests::send;
 use test_support::things::WAIT_TIMEOUT;
-use test_support::{Nats, Service, eventually, http_client};
-use tokio::net::TcpListener;
+use test_support::{FakeServer, Nats, Service, eventually, http_client};
 
 use crate::health::await_ready_gauge;
 use crate::{put_parcel, start_template};
@@ -22,24 +21,27 @@ pub struct Issuer {
     key: EncodingKey,
     /// The keys that the issuer lists, or `None` during an outage.
     listed: Arc<Mutex<Option<Vec<Jwk>>>>,
+    _server: FakeServer,
 }
 
 impl Issuer {
     pub async fn start() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).unwrap();
-        let issuer = Self {
-            url: format!("http://{}", listener.local_addr().unwrap()),
-            key: EncodingKey::from_ec_der(pair.to_pkcs8v1().unwrap().as_ref()),
-            listed: Arc::default(),
-        };
-        issuer.list_key();
-        let listed = Arc::clone(&issuer.listed);
-        let keys = async move || match &*listed.lock().unwrap() {
+        let listed = Arc::<Mutex<Option<Vec<Jwk>>>>::default();
+        let shared = Arc::clone(&listed);
+        let keys = async move || match &*shared.lock().unwrap() {
             Some(keys) => Ok(Json(json!({"keys": keys}))),
             None => Err(StatusCode::BAD_GATEWAY),
         };
-        tokio::spawn(axum::serve(listener, Router::new().fallback(keys)).into_future());
+        let router = Router::new().fallback(keys);
+        let server = FakeServer::start(|listener| axum::serve(listener, router)).unwrap();
+        let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).unwrap();
+        let issuer = Self {
+            url: server.url(),
+            key: EncodingKey::from_ec_der(pair.to_pkcs8v1().unwrap().as_ref()),
+            listed,
+            _server: server,
+        };
+        issuer.list_key();
         issuer
     }
 

@@ -12,10 +12,9 @@ use opentelemetry_proto::tonic::common::v1::any_value::Value;
 pub use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
 use prost::Message;
-use tokio::net::TcpListener;
 
-use crate::eventually;
 use crate::things::WAIT_TIMEOUT;
+use crate::{FakeServer, eventually};
 
 /// An exported span. All ids are hexadecimal, as in a `traceparent`.
 #[derive(Debug, Clone)]
@@ -47,19 +46,33 @@ impl Span {
 #[derive(Debug)]
 pub struct Collector {
     url: String,
-    bodies: Arc<Mutex<Vec<Bytes>>>,
+    received: Arc<Mutex<Received>>,
+    _server: FakeServer,
+}
+
+#[derive(Debug, Default)]
+struct Received {
+    bytes: Vec<u8>,
+    spans: Vec<Span>,
 }
 
 impl Collector {
     pub async fn start() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
-        let bodies = Arc::<Mutex<Vec<Bytes>>>::default();
-        let received = Arc::clone(&bodies);
-        let receive = async move |body: Bytes| received.lock().unwrap().push(body);
+        let received = Arc::<Mutex<Received>>::default();
+        let shared = Arc::clone(&received);
+        let receive = async move |body: Bytes| {
+            let spans = decode(&body);
+            let mut received = shared.lock().unwrap();
+            received.bytes.extend(body);
+            received.spans.extend(spans);
+        };
         let router = Router::new().route("/v1/traces", post(receive));
-        tokio::spawn(axum::serve(listener, router).into_future());
-        Self { url, bodies }
+        let server = FakeServer::start(|listener| axum::serve(listener, router)).unwrap();
+        Self {
+            url: server.url(),
+            received,
+            _server: server,
+        }
     }
 
     /// The value for `OTEL_EXPORTER_OTLP_ENDPOINT`.
@@ -69,13 +82,12 @@ impl Collector {
 
     /// Every byte that has arrived, so that a test can search all parts of the spans for a secret.
     pub fn raw_text(&self) -> String {
-        String::from_utf8_lossy(&self.bodies.lock().unwrap().concat()).into_owned()
+        String::from_utf8_lossy(&self.received.lock().unwrap().bytes).into_owned()
     }
 
     /// The spans so far. Those of one process are in the order in which they ended.
     pub fn spans(&self) -> Vec<Span> {
-        let bodies = self.bodies.lock().unwrap().clone();
-        bodies.into_iter().flat_map(decode).collect()
+        self.received.lock().unwrap().spans.clone()
     }
 
     /// Waits for a span of this name that meets the condition.
@@ -93,7 +105,7 @@ impl Collector {
     }
 }
 
-fn decode(body: Bytes) -> Vec<Span> {
+fn decode(body: &[u8]) -> Vec<Span> {
     let request = ExportTraceServiceRequest::decode(body).expect("it is OTLP");
     let mut spans = Vec::new();
     for process in request.resource_spans {

@@ -65,6 +65,7 @@ mod dev_env;
 #[cfg(feature = "docker")]
 mod docker;
 mod download;
+mod fake_server;
 mod find;
 mod grants;
 mod host;
@@ -101,6 +102,7 @@ pub use service::Service;
 pub use {
     anstream,
     database_backup::DatabaseBackup,
+    fake_server::FakeServer,
     grants::run_grants,
     host::{build_folder, cache_folder, free_port, is_free, private_folder, tail, target_folder},
     kubernetes::Kubernetes,

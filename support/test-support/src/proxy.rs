@@ -14,10 +14,12 @@ use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use crate::FakeServer;
+
 /// Forwards connections from a free local port. Closes them on drop.
 #[derive(Debug)]
 pub struct Proxy {
-    address: SocketAddr,
+    listener: FakeServer,
     /// The id of the next connection.
     next_id: Arc<AtomicU64>,
     faults: watch::Sender<Faults>,
@@ -41,17 +43,15 @@ struct Faults {
 impl Proxy {
     /// A proxy of the server that listens, now or later, on this port of 127.0.0.1.
     pub async fn start(server_port: u16) -> io::Result<Self> {
-        Self::to(([127, 0, 0, 1], server_port).into()).await
+        Self::to(([127, 0, 0, 1], server_port).into())
     }
 
-    async fn to(server: SocketAddr) -> io::Result<Self> {
-        let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let address = listener.local_addr()?;
+    fn to(server: SocketAddr) -> io::Result<Self> {
         let (faults, receiver) = watch::channel(Faults::default());
         let next_id = Arc::default();
-        tokio::spawn(accept(listener, server, Arc::clone(&next_id), receiver));
+        let ids = Arc::clone(&next_id);
         Ok(Self {
-            address,
+            listener: FakeServer::start(move |listener| accept(listener, server, ids, receiver))?,
             next_id,
             faults,
         })
@@ -66,7 +66,7 @@ impl Proxy {
         let server = lookup_host((url.host_str().context("the URL names a host")?, port))
             .await?
             .next();
-        let proxy = Self::to(server.context("the host has an address")?).await?;
+        let proxy = Self::to(server.context("the host has an address")?)?;
         url.set_host(Some("127.0.0.1"))?;
         url.set_port(Some(proxy.port()))
             .ok()
@@ -76,7 +76,7 @@ impl Proxy {
 
     /// The listening port.
     pub fn port(&self) -> u16 {
-        self.address.port()
+        self.listener.address().port()
     }
 
     /// Simulates a failover: switches to another local port and resets all connections.
@@ -134,23 +134,20 @@ async fn accept(
     faults: watch::Receiver<Faults>,
 ) {
     loop {
-        let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
-            () = dropped(faults.clone()) => return,
+        let Ok((client, _)) = listener.accept().await else {
+            continue;
         };
-        let Ok((client, _)) = accepted else { continue };
-        if faults.borrow().refuses {
+        // The borrow keeps the test from changing the faults until this connection has its id.
+        // Otherwise the connection could pass before `refuse(true)`, and get its id after `cut`.
+        let current = faults.borrow();
+        if current.refuses {
             let _ = client.set_zero_linger();
             continue;
         }
         let id = next_id.fetch_add(1, Ordering::SeqCst);
-        let server = faults.borrow().server.unwrap_or(server);
+        let server = current.server.unwrap_or(server);
         tokio::spawn(connect(client, server, id, faults.clone()));
     }
-}
-
-async fn dropped(mut faults: watch::Receiver<Faults>) {
-    while faults.changed().await.is_ok() {}
 }
 
 /// Forwards both directions until either side closes.
@@ -174,7 +171,6 @@ async fn connect(
         tokio::select! {
             _ = forward(from_client, to_server, id, faults.clone()) => false,
             _ = forward(from_server, to_client, id, faults) => false,
-            // An error says that the proxy is gone.
             _ = cut_signal.wait_for(|faults| id < faults.cut_below) => true,
         }
     };

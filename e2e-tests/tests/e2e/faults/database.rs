@@ -9,7 +9,7 @@ use e2e_tests::Pair;
 use futures::future::join_all;
 use sqlx::{AssertSqlSafe, PgPool};
 use test_support::rows::run;
-use test_support::{Postgres, Proxy, eventually};
+use test_support::{FakeServer, Postgres, Proxy, eventually};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -246,6 +246,7 @@ async fn tables_locked_beyond_the_timeout_only_delay_events() {
 struct CommitCutter {
     is_enabled: Arc<AtomicBool>,
     commits: Arc<AtomicUsize>,
+    _listener: FakeServer,
 }
 
 impl CommitCutter {
@@ -253,16 +254,11 @@ impl CommitCutter {
     async fn before(database: &str) -> (String, Self) {
         let mut url: reqwest::Url = database.parse().unwrap();
         let server = ("127.0.0.1", url.port().expect("the URL names a port"));
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        url.set_port(Some(listener.local_addr().unwrap().port()))
-            .unwrap();
         let is_enabled = Arc::new(AtomicBool::new(false));
         let commits = Arc::new(AtomicUsize::new(0));
-        let proxy = Self {
-            is_enabled: Arc::clone(&is_enabled),
-            commits: Arc::clone(&commits),
-        };
-        tokio::spawn(async move {
+        let shared = (Arc::clone(&is_enabled), Arc::clone(&commits));
+        let listener = FakeServer::start(async move |listener: TcpListener| {
+            let (is_enabled, commits) = shared;
             while let Ok((client, _)) = listener.accept().await {
                 let is_enabled = Arc::clone(&is_enabled);
                 let commits = Arc::clone(&commits);
@@ -276,7 +272,14 @@ impl CommitCutter {
                     .await
                 });
             }
-        });
+        })
+        .unwrap();
+        url.set_port(Some(listener.address().port())).unwrap();
+        let proxy = Self {
+            is_enabled,
+            commits,
+            _listener: listener,
+        };
         (url.into(), proxy)
     }
 }

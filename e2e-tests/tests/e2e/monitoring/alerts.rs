@@ -10,7 +10,8 @@ use reqwest::{StatusCode, Url};
 use sqlx::{Connection, PgConnection, PgPool};
 use test_support::rows::insert_published;
 use test_support::{
-    Nats, Postgres, Prometheus, Proxy, Target, await_rows, eventually, free_port, http_client,
+    FakeServer, Nats, Postgres, Prometheus, Proxy, Target, await_rows, eventually, free_port,
+    http_client,
 };
 use uuid::Uuid;
 
@@ -392,14 +393,13 @@ impl Fixture {
         const CRON_JOBS: &str = "\
             kube_cronjob_created{cronjob=\"order-outbox-audit\"} 1.7e+09\n\
             kube_cronjob_created{cronjob=\"payment-audit\"} 1.7e+09\n";
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let metrics = axum::Router::new().fallback(async || CRON_JOBS);
+        let server = FakeServer::start(|listener| axum::serve(listener, metrics)).unwrap();
         let target = Target {
             job: "kube-state-metrics".to_owned(),
             service: "kube-state-metrics".to_owned(),
-            address: listener.local_addr().unwrap().to_string(),
+            address: server.address().to_string(),
         };
-        let metrics = axum::Router::new().fallback(async || CRON_JOBS);
-        tokio::spawn(axum::serve(listener, metrics).into_future());
         let rules = accelerate(&read("deploy/prometheus/rules.yml"));
         let prometheus = Prometheus::start(&[target], &rules).await.unwrap();
         for alert in ["ServiceAbsent", "OutboxAuditFailing", "PaymentAuditFailing"] {

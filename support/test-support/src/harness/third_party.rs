@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex};
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::{Json, Router};
 use serde_json::Value;
-use tokio::net::TcpListener;
-use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
+
+use crate::FakeServer;
 
 /// An HTTP server that acts once for each value of the header `Idempotency-Key`, as a real provider
 /// does. A request without that header acts each time.
@@ -21,7 +21,7 @@ use uuid::Uuid;
 pub struct ThirdParty {
     url: String,
     state: Arc<Mutex<State>>,
-    _server: AbortOnDropHandle<std::io::Result<()>>,
+    _server: FakeServer,
 }
 
 #[derive(Debug, Default)]
@@ -98,13 +98,12 @@ impl ThirdParty {
             });
             Ok((StatusCode::OK, Json(response.clone())))
         };
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
-        let server = axum::serve(listener, Router::new().fallback(act));
+        let router = Router::new().fallback(act);
+        let server = FakeServer::start(|listener| axum::serve(listener, router)).unwrap();
         Self {
-            url,
+            url: server.url(),
             state,
-            _server: AbortOnDropHandle::new(tokio::spawn(server.into_future())),
+            _server: server,
         }
     }
 
