@@ -121,5 +121,5 @@ pub use {
     shell::isolated_command,
     shutdown::ShutdownSignal,
     terminal::print_progress,
-    wait::{await_rows, eventually, wait_until},
+    wait::{await_count, await_rows, eventually, wait_until},
 };

@@ -25,7 +25,7 @@ use sqlx::{Connection, PgConnection, PgPool, Row};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::{Nats, Postgres, eventually};
+use crate::{Nats, Postgres, await_count, eventually};
 
 /// The default polling timeout, generous enough for slow machines.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -277,13 +277,8 @@ impl TestOutbox {
     }
 
     pub async fn await_all_published(&self) {
-        eventually(WAIT_TIMEOUT, "all are published", async || {
-            match self.count("published_at IS NULL").await {
-                0 => Ok(()),
-                remaining => Err(remaining),
-            }
-        })
-        .await;
+        let unpublished = "SELECT count(*) FROM outbox_deliveries WHERE published_at IS NULL";
+        await_count(&self.db, unpublished, 0).await;
     }
 }
 

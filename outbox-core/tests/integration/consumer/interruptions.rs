@@ -7,24 +7,11 @@ use outbox_core::{Outbox, Outcome};
 use serde_json::json;
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{AssertSqlSafe, Executor};
-use test_support::eventually;
 use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain, run};
+use test_support::{await_count, eventually};
 use uuid::Uuid;
 
 use crate::support::{Inbox, message, retry_until_applied};
-
-/// Waits until the query counts this many rows.
-async fn await_count(inbox: &Inbox, what: &str, sql: &'static str, expected: i64) {
-    eventually(WAIT_TIMEOUT, what, async || {
-        let count: i64 = sqlx::query_scalar(sql).fetch_one(&inbox.db).await.unwrap();
-        if count == expected {
-            Ok(())
-        } else {
-            Err((count, inbox.dead_letters().await))
-        }
-    })
-    .await;
-}
 
 /// A slow disk is enough for that. Here a trigger interrupts every transaction with more than one
 /// effect.
@@ -49,13 +36,7 @@ async fn a_batch_that_takes_too_long_is_applied_in_parts() {
     drain(&outbox.relay()).await;
 
     let running = inbox.run(|_| ()).await;
-    await_count(
-        &inbox,
-        "all took effect",
-        "SELECT count(*) FROM effects",
-        100,
-    )
-    .await;
+    await_count(&inbox.db, "SELECT count(*) FROM effects", 100).await;
     running.stop().await;
     assert_eq!(inbox.dead_letters().await, []);
 }
@@ -126,7 +107,7 @@ async fn an_event_whose_gap_closes_before_it_is_parked_takes_effect() {
             .await),
         async {
             let waiting = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
-            await_count(&inbox, "the consumer waits for the lock", waiting, 1).await;
+            await_count(&inbox.db, waiting, 1).await;
             other.commit().await.unwrap();
         }
     );

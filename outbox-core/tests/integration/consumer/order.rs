@@ -8,8 +8,8 @@ use outbox_core::Outcome::{Applied, Parked};
 use outbox_core::nats::{MESSAGE_ID, WireMessage};
 use outbox_core::{DomainEvent, ExternalHandler, HandlerError, Handlers, Received, Transaction};
 use serde_json::json;
-use test_support::eventually;
 use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain};
+use test_support::{await_count, eventually};
 use uuid::Uuid;
 
 use crate::support::{
@@ -94,18 +94,8 @@ async fn consume_with_three_instances(shuffled_and_doubled: bool) {
     }
 
     let instances = join_all((0..3).map(|_| inbox.run(|config| config.prefetch = 16))).await;
-    eventually(WAIT_TIMEOUT * 2, "all took effect", async || {
-        let count: i64 = sqlx::query_scalar("SELECT count(*) FROM effects")
-            .fetch_one(&inbox.db)
-            .await
-            .unwrap();
-        if count >= LENGTH * aggregates.len() as i64 {
-            Ok(())
-        } else {
-            Err(count)
-        }
-    })
-    .await;
+    let total = LENGTH * aggregates.len() as i64;
+    await_count(&inbox.db, "SELECT count(*) FROM effects", total).await;
     let mut durable: PullConsumer = outbox
         .jetstream
         .get_consumer_from_stream("test-service", &*outbox.name.name)

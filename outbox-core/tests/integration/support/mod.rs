@@ -14,7 +14,7 @@ pub use self::recorder::{Instruction, Recorder};
 /// Waits until `expected` deliveries match `condition`.
 pub async fn await_count(outbox: &TestOutbox, condition: &str, expected: i64) {
     let sql = format!("SELECT count(*) FROM outbox_deliveries WHERE {condition}");
-    test_support::await_rows(&outbox.db, &sql, &[&expected.to_string()]).await;
+    test_support::await_count(&outbox.db, &sql, expected).await;
 }
 
 /// Waits until a statement in the outbox's database waits for a lock. `what` names it in a failure.
