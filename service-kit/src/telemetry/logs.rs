@@ -1,6 +1,5 @@
 //! A lossy log queue, so that a blocked standard error never blocks the service.
 
-use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -29,18 +28,6 @@ pub fn flush(guard: Option<WorkerGuard>) {
     let (sender, receiver) = std::sync::mpsc::channel::<()>();
     std::thread::spawn(|| drop((guard, sender)));
     let _ = receiver.recv_timeout(Duration::from_millis(500));
-}
-
-/// The default hook would block.
-pub fn queue_panics(queue: NonBlocking) {
-    std::panic::set_hook(Box::new(move |panic| {
-        let backtrace = Backtrace::capture();
-        let message = match backtrace.status() {
-            BacktraceStatus::Captured => format!("{panic}\n{backtrace}\n"),
-            _ => format!("{panic}\n"),
-        };
-        let _ = writer(&queue).write_all(message.as_bytes());
-    }));
 }
 
 /// tracing-appender ignores write errors.

@@ -3,6 +3,7 @@
 mod ids;
 mod logs;
 pub mod metrics;
+mod panics;
 pub(crate) mod traces;
 
 use std::io::IsTerminal;
@@ -25,16 +26,22 @@ use crate::start::{StartError, print_error};
 
 /// Flushes spans and logs on drop.
 #[derive(Debug)]
-pub struct Telemetry(Option<SdkTracerProvider>, Option<WorkerGuard>);
+pub struct Telemetry {
+    provider: Option<SdkTracerProvider>,
+    /// The panic hook writes to the log's queue for as long as this reference exists.
+    queue_for_panics: Option<Arc<NonBlocking>>,
+    log_guard: Option<WorkerGuard>,
+}
 
 impl Drop for Telemetry {
     fn drop(&mut self) {
-        if let Some(provider) = &self.0
+        if let Some(provider) = &self.provider
             && let Err(error) = provider.shutdown_with_timeout(Duration::from_secs(2))
         {
             tracing::debug!(%error, "the exporter lost the last spans");
         }
-        logs::flush(self.1.take());
+        drop(self.queue_for_panics.take());
+        logs::flush(self.log_guard.take());
     }
 }
 
@@ -42,8 +49,9 @@ impl Drop for Telemetry {
 pub fn start(config: &ProcessArgs, service: &str) -> Result<Telemetry, StartError> {
     let (queue, guard) = logs::queue();
     let (subscriber, provider) = subscriber(config, service, queue.clone())?;
+    let queue = Arc::new(queue);
     if subscriber.try_init().is_ok() {
-        logs::queue_panics(queue);
+        panics::install_hook(Arc::downgrade(&queue));
     }
     // The error of `try_init` does not tell, because it may only be about a logger for the crate log.
     if !tracing::dispatcher::get_default(Dispatch::is::<StoreIds>) {
@@ -51,7 +59,11 @@ pub fn start(config: &ProcessArgs, service: &str) -> Result<Telemetry, StartErro
         tracing::callsite::rebuild_interest_cache();
         warn_of_unused_settings();
     }
-    Ok(Telemetry(provider, Some(guard)))
+    Ok(Telemetry {
+        provider,
+        queue_for_panics: Some(queue),
+        log_guard: Some(guard),
+    })
 }
 
 fn warn_of_unused_settings() {

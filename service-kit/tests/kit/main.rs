@@ -16,6 +16,7 @@ mod json_body;
 mod output;
 mod own_routes;
 mod own_telemetry;
+mod panics;
 mod settings;
 mod shapes;
 mod shutdown;

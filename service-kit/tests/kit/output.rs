@@ -19,14 +19,22 @@ use crate::{PROGRAMS, new_parcel_path, put_parcel};
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 
 /// A service with an output of the test's choice.
-struct LoggingService {
+pub struct LoggingService {
     child: Child,
-    http: String,
+    pub http: String,
     admin: String,
 }
 
 impl LoggingService {
     async fn start(output: impl Into<Stdio>) -> Self {
+        Self::start_program(TEMPLATE, &[("RUST_LOG", "trace")], output).await
+    }
+
+    pub async fn start_program(
+        name: &str,
+        settings: &[(&str, &str)],
+        output: impl Into<Stdio>,
+    ) -> Self {
         let database = Postgres::shared()
             .await
             .unwrap()
@@ -36,11 +44,11 @@ impl LoggingService {
         let address = || format!("127.0.0.1:{}", free_port());
         let http = address();
         let admin = address();
-        let mut command = Command::from(isolated_command(program(TEMPLATE).await.unwrap()));
+        let mut command = Command::from(isolated_command(program(name).await.unwrap()));
         command
             .env("DATABASE_URL", database)
             .env("NATS_URL", "nats://127.0.0.1:1")
-            .env("RUST_LOG", "trace");
+            .envs(settings.iter().copied());
         command.env("HTTP_ADDR", &http).env("ADMIN_ADDR", &admin);
         let child = command.stderr(output).kill_on_drop(true).spawn().unwrap();
         let service = Self {

@@ -2,6 +2,7 @@
 //! only the public API. The tests of service-kit run it, and the pages quote it.
 
 mod handlers;
+mod panics;
 mod routes;
 
 use std::process::ExitCode;
@@ -23,6 +24,12 @@ struct Config {
     /// Install a tracing subscriber before service-kit does.
     #[arg(long, env)]
     own_subscriber: bool,
+    /// Install a panic hook before service-kit does.
+    #[arg(long, env)]
+    own_panic_hook: bool,
+    /// Panic when the service has stopped.
+    #[arg(long, env)]
+    panic_after_serve: bool,
 }
 
 fn stream() -> StreamSpec {
@@ -43,9 +50,18 @@ async fn start(mut service: Service, config: Config) -> Result<ExitCode, StartEr
     if config.own_subscriber {
         tracing_subscriber::fmt::init();
     }
+    if config.own_panic_hook {
+        panics::install_hook();
+    }
     if let Some(origin) = config.web_origin {
         service = allow_origin(service, origin);
     }
+    let ended = serve(service, config.service).await;
+    assert!(!config.panic_after_serve, "the clean-up has a bug");
+    ended
+}
+
+async fn serve(service: Service, config: ServiceConfig) -> Result<ExitCode, StartError> {
     let subscription = Subscription::new(stream(), "notes-app");
     // Stands for the background work of a dependency.
     let service = service.with_task("housekeeping", |_, shutdown| async move {
@@ -55,9 +71,10 @@ async fn start(mut service: Service, config: Config) -> Result<ExitCode, StartEr
     service
         .with_routes(routes::protected)
         .with_public_routes(routes::public)
+        .with_routes(panics::routes)
         .with_consumer(subscription, |_| handlers::for_events())
         .with_timeouts(|_| handlers::for_timeouts())
-        .serve(config.service)
+        .serve(config)
         .await
 }
 
