@@ -11,6 +11,7 @@ use crate::start::failure;
 
 pub const START: &str = "start";
 pub const STOP: &str = "stop";
+pub const PROBE: &str = "readiness probe";
 pub const REQUESTS: &str = "requests";
 pub const CONNECTIONS: &str = "connections for requests";
 pub const SIGNING_KEYS: &str = "signing keys";

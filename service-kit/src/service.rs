@@ -29,7 +29,7 @@ use crate::config::{self, Invocation, MigrateArgs, ServiceConfig, Switch};
 use crate::db::migrate::{migrate, migrate_command};
 use crate::db::pool::Pools;
 use crate::db::shrink::shrink_loop;
-use crate::health::{SIGNING_KEYS, check_health};
+use crate::health::{PROBE, SIGNING_KEYS, check_health};
 use crate::http::WriteTasks;
 use crate::http::admin::{Program, admin, public_readiness};
 use crate::http::auth::Issuer;
@@ -256,9 +256,12 @@ impl Service {
     /// of a typical request, and then roll back. A service has one probe, so a second call replaces
     /// the first. A service without routes runs no probe.
     ///
-    /// The probe runs once within a second after the start, and then every second while requests
-    /// fail. After a failure, the service is unready until a probe succeeds. An unready service
-    /// gets no requests, so only a probe can show that the service has recovered.
+    /// A new instance runs the probe at its start, and is unready until the probe has passed once.
+    /// Later, the probe runs every second while requests fail. If the probe then fails for three
+    /// seconds, the instance is unready until the probe passes again.
+    ///
+    /// If the write barrier or the database's connection limit keeps the probe from running, a new
+    /// instance gets ready all the same, because it can still serve some requests.
     pub fn with_readiness_probe<F>(
         self,
         probe: impl Fn(AppState) -> F + Send + Sync + 'static,
@@ -435,6 +438,7 @@ impl Service {
             config.http.http_idle_timeout,
         );
 
+        process.health().fail(PROBE, "has not passed yet");
         let probe = Arc::clone(&self.probe);
         let state = state.clone();
         let probe = move || probe(state.clone());

@@ -20,7 +20,7 @@ use sqlx::PgPool;
 use tokio::sync::Mutex;
 
 use crate::db::pool::is_writable;
-use crate::health::{CONNECTIONS, REQUESTS, SIGNING_KEYS, START, STOP};
+use crate::health::{CONNECTIONS, PROBE, REQUESTS, SIGNING_KEYS, START, STOP};
 use crate::telemetry::metrics;
 
 /// Health components.
@@ -143,6 +143,7 @@ fn readiness_failures(mut reasons: BTreeMap<String, String>) -> BTreeMap<String,
             STOP,
             DATABASE,
             SECOND_DATABASE,
+            PROBE,
             REQUESTS,
             CONNECTIONS,
             SIGNING_KEYS,

@@ -1,34 +1,47 @@
-//! The readiness probe. An unready service gets no requests, so it must detect its own recovery.
+//! The readiness probe, which does the work of a request and rolls it back.
+//!
+//! A new instance is unready until the probe has passed once. Otherwise a release that cannot store
+//! anything would be ready for a moment, and a rollout would stop a working instance for it. Later,
+//! the probe runs only while requests fail: an unready instance gets no requests, so nothing else
+//! could show that it has recovered.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use outbox_core::BoxError;
 use outbox_core::db::{DbErrorClass, on_live_connection, with_db_timeout};
+use outbox_core::recovery::SECOND_DATABASE;
 use outbox_core::telemetry::{Health, error_chain};
 
 use crate::db::pool::Pools;
-use crate::health::{CONNECTIONS, REQUESTS, START};
+use crate::health::{CONNECTIONS, PROBE, REQUESTS, START};
 
 const INTERVAL: Duration = Duration::from_secs(1);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Runs `probe` once after the start, and again while requests fail.
+/// Runs `probe` as soon as the service has started, and again while the probe or requests fail.
 pub(crate) async fn probe_loop<F>(probe: impl Fn() -> F, pools: Pools, health: Health)
 where
     F: Future<Output = Result<(), BoxError>>,
 {
-    let mut has_run = false;
+    // Until the process may use its database, the outbox would refuse the probe's transaction before
+    // any statement of the service has run.
+    while health.is_failing(START) || health.is_failing(SECOND_DATABASE) {
+        tokio::time::sleep(START_POLL_INTERVAL).await;
+    }
+    // Behind the write barrier, an instance gets ready although its probe has not passed. So the probe
+    // goes on, or nothing would notice a broken release when the barrier opens.
+    let mut has_passed = false;
     loop {
-        tokio::time::sleep(INTERVAL).await;
-        if health.is_failing(START) || has_run && !health.is_failing(REQUESTS) {
-            continue;
+        if !has_passed || health.is_failing(REQUESTS) {
+            has_passed |= probe_once(&probe, &pools, &health).await;
         }
-        has_run = true;
-        probe_once(&probe, &pools, &health).await;
+        tokio::time::sleep(INTERVAL).await;
     }
 }
 
-async fn probe_once<F>(probe: &impl Fn() -> F, pools: &Pools, health: &Health)
+/// Updates `health`, and returns true if the probe has passed.
+async fn probe_once<F>(probe: &impl Fn() -> F, pools: &Pools, health: &Health) -> bool
 where
     F: Future<Output = Result<(), BoxError>>,
 {
@@ -57,16 +70,30 @@ where
         }
         _ => health.recover(CONNECTIONS),
     }
-    match failure {
+    match &failure {
+        // Neither the write barrier nor a connection limit is a fault of this release.
+        None | Some((_, Some(DbErrorClass::WriteBarrier))) => health.recover(PROBE),
+        Some((_, Some(DbErrorClass::Unavailable))) if is_full => health.recover(PROBE),
+        Some((reason, _)) if health.is_failing(PROBE) => {
+            health.fail(PROBE, format!("the readiness probe has failed: {reason}"));
+        }
+        // The instance has been ready, so a failure counts only once it has lasted, under `REQUESTS`.
+        Some(_) => {}
+    }
+    match &failure {
         // Behind the write barrier the service still serves reads.
         None | Some((_, Some(DbErrorClass::WriteBarrier))) => health.recover(REQUESTS),
-        Some((reason, class)) => health.report_failure(REQUESTS, reason, class),
+        Some((reason, class)) => health.report_failure(REQUESTS, reason, *class),
     }
+    failure.is_none()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::AtomicBool;
+
     use futures::future::try_join_all;
+    use outbox_core::db::WriteRefusal;
     use sqlx::{Connection, PgConnection};
     use test_support::things::WAIT_TIMEOUT;
     use test_support::{eventually, new_database};
@@ -74,13 +101,67 @@ mod tests {
     use super::*;
     use crate::config::DatabaseArgs;
 
-    #[tokio::test]
-    async fn connections_that_the_database_has_closed_do_not_fail_the_probe() {
-        let config = DatabaseArgs {
+    async fn config() -> DatabaseArgs {
+        DatabaseArgs {
             database_url: new_database("probe").await.unwrap(),
             database_pool: 20,
             database_lock_timeout: Duration::from_secs(10),
+        }
+    }
+
+    type MakeError = fn() -> BoxError;
+
+    /// Probes a new instance once for each result, and returns whether it is still kept unready.
+    async fn awaits_probe_after(results: &[Result<(), MakeError>], is_full: bool) -> bool {
+        let pools = Pools::new(&config().await, "probed").unwrap();
+        pools.is_database_full.store(is_full, Ordering::Relaxed);
+        let health = Health::default();
+        health.fail(PROBE, "has not passed yet");
+        for result in results {
+            let probe = || async { result.map_err(|error| error()) };
+            probe_once(&probe, &pools, &health).await;
+        }
+        health.is_failing(PROBE)
+    }
+
+    #[tokio::test]
+    async fn only_a_failure_of_the_release_before_its_first_success_keeps_an_instance_unready() {
+        let bug: MakeError = || "a column is missing".into();
+        let barrier: MakeError = || WriteRefusal::NotReconciled.into();
+        let no_connection: MakeError = || sqlx::Error::PoolTimedOut.into();
+
+        assert!(awaits_probe_after(&[Err(bug)], false).await);
+        assert!(awaits_probe_after(&[Err(bug)], true).await);
+        assert!(awaits_probe_after(&[Err(no_connection)], false).await);
+        assert!(!awaits_probe_after(&[Err(no_connection)], true).await);
+        assert!(!awaits_probe_after(&[Err(barrier)], false).await);
+        assert!(!awaits_probe_after(&[Ok(()), Err(bug)], false).await);
+    }
+
+    #[tokio::test]
+    async fn a_broken_release_that_starts_behind_the_barrier_is_noticed_when_the_barrier_opens() {
+        let pools = Pools::new(&config().await, "probed").unwrap();
+        let health = Health::default();
+        health.fail(PROBE, "has not passed yet");
+        let is_open = AtomicBool::new(false);
+        let probe = || async {
+            match is_open.swap(true, Ordering::Relaxed) {
+                false => Err(WriteRefusal::NotReconciled.into()),
+                true => Err("a column is missing".into()),
+            }
         };
+        let is_noticed = eventually(WAIT_TIMEOUT, "requests fail", async || {
+            health.is_failing(REQUESTS).then_some(()).ok_or(())
+        });
+        tokio::select! {
+            () = probe_loop(probe, pools, health.clone()) => panic!("the loop has ended"),
+            () = is_noticed => {}
+        }
+    }
+
+    #[tokio::test]
+    async fn connections_that_the_database_has_closed_do_not_fail_the_probe() {
+        let config = config().await;
         let mut administrator = PgConnection::connect(&config.database_url).await.unwrap();
         let pools = Pools::new(&config, "probed").unwrap();
         let connections = try_join_all((0..4).map(|_| pools.shared.acquire())).await;

@@ -48,6 +48,35 @@ async fn a_service_exports_its_readiness_while_its_database_hangs_and_a_relay_ex
 }
 
 #[tokio::test]
+async fn a_release_that_cannot_write_is_never_ready() {
+    let nats = Nats::start().await.unwrap();
+    let database = new_database("parcels").await.unwrap();
+    let settings = [("DATABASE_URL", &*database), ("NATS_URL", nats.url())];
+    let working = Service::start(TEMPLATE, &settings).await.unwrap();
+    working.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+    let db = PgPool::connect(&database).await.unwrap();
+    run(&db, "ALTER TABLE parcels ADD weight int NOT NULL").await;
+
+    let broken = Service::start(TEMPLATE, &settings).await.unwrap();
+    // The component `requests` appears when the probe has failed for three seconds.
+    let reasons = eventually(WAIT_TIMEOUT, "the probe keeps failing", async || {
+        let ready = try_send(http_client().get(broken.admin_url("/health/ready"))).await;
+        let ready = ready.map_err(|error| error.to_string())?;
+        assert_eq!(ready.status, 503, "{ready:?}");
+        let reasons = ready.json()["reasons"].take();
+        let has_lasted = reasons["requests"].is_string();
+        has_lasted.then_some(reasons).ok_or(ready.body)
+    })
+    .await;
+    let reason = reasons["readiness probe"].as_str().unwrap();
+    assert!(reason.contains("probe has failed"), "{reason}");
+    assert!(reason.contains("weight"), "{reason}");
+
+    run(&db, "ALTER TABLE parcels DROP weight").await;
+    broken.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+}
+
+#[tokio::test]
 #[ignore = "long drill"]
 async fn a_new_service_is_unready_while_requests_fail_and_not_after_one_failure() {
     let database = Postgres::shared()
