@@ -131,7 +131,7 @@ async fn a_public_route_opens_no_other_route_and_no_other_method() {
 }
 
 #[tokio::test]
-async fn on_a_public_route_only_a_valid_token_makes_a_caller() {
+async fn on_a_public_route_only_a_valid_token_makes_a_caller_and_only_no_token_a_stranger() {
     let issuer = Issuer::start().await;
     let (service, _nats) = start_notes(&issuer.settings()).await;
     let with_token = |path, token| send(get(&service, path).bearer_auth(token));
@@ -146,15 +146,15 @@ async fn on_a_public_route_only_a_valid_token_makes_a_caller() {
         send(get(&service, "/greeting")).await.body,
         "hello, stranger"
     );
-    assert_eq!(
-        with_token("/greeting", &forged).await.body,
-        "hello, stranger"
-    );
+    with_token("/greeting", &forged).await.problem(401);
+    let extracts_no_caller = with_token("/notes/1", &forged).await;
+    assert_eq!(extracts_no_caller.status, 200);
     assert_eq!(with_token("/greeting", &valid).await.body, "welcome back");
 
     issuer.list(None);
     let of_new_key = issuer.token(Some("new"), 0);
     with_token("/may-access", &of_new_key).await.problem(503);
+    with_token("/greeting", &of_new_key).await.problem(503);
 }
 
 #[tokio::test]

@@ -4,7 +4,6 @@ mod issuer;
 #[cfg(test)]
 mod tests;
 
-use std::convert::Infallible;
 use std::fmt;
 use std::sync::Arc;
 
@@ -24,7 +23,8 @@ use super::problem::Problem;
 ///
 /// A request without a valid token has no caller, so this extractor responds with 401 even on a
 /// [public route](crate::Service::with_public_routes). To serve strangers too, extract an
-/// `Option<Caller>` there.
+/// `Option<Caller>` there, which is `None` only for a request without the header `Authorization`.
+/// A token that is invalid still gets 401, and one that needs an unreachable issuer gets 503.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct Caller {
@@ -100,10 +100,17 @@ impl<S: Send + Sync> FromRequestParts<S> for Caller {
 }
 
 impl<S: Send + Sync> OptionalFromRequestParts<S> for Caller {
-    type Rejection = Infallible;
+    type Rejection = Response;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Option<Self>, Infallible> {
-        Ok(parts.extensions.get().cloned())
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Option<Self>, Response> {
+        // If a token that we cannot verify gave `None` too, a member whose token has just expired
+        // would pass for a stranger, and the route would store that member's data without an owner.
+        if !parts.headers.contains_key(AUTHORIZATION) {
+            return Ok(parts.extensions.get().cloned());
+        }
+        <Self as FromRequestParts<S>>::from_request_parts(parts, state)
+            .await
+            .map(Some)
     }
 }
 
