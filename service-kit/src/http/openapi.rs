@@ -12,16 +12,18 @@ use utoipa_swagger_ui::{Config, SwaggerUi};
 
 use crate::http::problem::Body;
 
+const BEARER: &str = "bearer";
+
 /// Serves `/openapi.json`, and a self-contained Swagger UI at `/docs`.
 pub(crate) fn documentation(mut api: OpenApi, needs_token: bool) -> Router {
     operations(&mut api).for_each(add_common_fields);
     let components = api.components.get_or_insert_default();
     if needs_token {
         components.add_security_scheme(
-            "bearer",
+            BEARER,
             SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)),
         );
-        api.security = Some(vec![SecurityRequirement::new("bearer", [""; 0])]);
+        api.security = Some(vec![bearer_token()]);
     }
     components
         .schemas
@@ -36,12 +38,24 @@ pub(crate) fn documentation(mut api: OpenApi, needs_token: bool) -> Router {
     page.url("/openapi.json", api).into()
 }
 
-/// Says that no operation of `api` needs a token. In OpenAPI, an empty list of requirements overrides
-/// the requirement of the whole document.
-pub(crate) fn mark_public(api: &mut OpenApi) {
+/// Says that each operation of `api` may be called without a token.
+///
+/// In OpenAPI, a request must meet one of the operation's requirements, and the empty requirement
+/// `{}` asks for nothing. The token stays in the list too, or Swagger UI would not send it.
+pub(crate) fn mark_public(api: &mut OpenApi, needs_token: bool) {
+    let nothing = SecurityRequirement::default();
     for operation in operations(api) {
-        operation.security.get_or_insert_default();
+        let requirements = operation
+            .security
+            .get_or_insert_with(|| Vec::from_iter(needs_token.then(bearer_token)));
+        if !requirements.contains(&nothing) {
+            requirements.insert(0, nothing.clone());
+        }
     }
+}
+
+fn bearer_token() -> SecurityRequirement {
+    SecurityRequirement::new(BEARER, [""; 0])
 }
 
 const COMMON_ERRORS: [(StatusCode, &str); 4] = [

@@ -30,7 +30,7 @@ impl Routes {
             match access {
                 Access::Protected => routes.protected = routes.protected.merge(router),
                 Access::Public => {
-                    mark_public(&mut document);
+                    mark_public(&mut document, needs_token);
                     routes.public = routes.public.merge(router);
                 }
             }

@@ -121,7 +121,7 @@ async fn a_public_route_opens_no_other_route_and_no_other_method() {
     let document = send(get(&service, "/openapi.json")).await.json();
     let operations = &document["paths"]["/notes/{note}"];
     assert_eq!(document["security"], json!([{"bearer": []}]));
-    assert_eq!(operations["get"]["security"], json!([]));
+    assert_eq!(operations["get"]["security"], json!([{}, {"bearer": []}]));
     assert!(
         !operations["put"]
             .as_object()
