@@ -183,6 +183,8 @@ async fn no_parcel_can_be_deleted() {
 }
 
 mod api {
+    use std::collections::BTreeSet;
+
     use axum::http::StatusCode;
     use test_support::{RequestBuilder, Service, http_client};
 
@@ -246,6 +248,34 @@ mod api {
     }
 
     // dev: end
+    /// The routes that anybody may call without a token, written as in "GET /parcels/{id}".
+    const PUBLIC_ROUTES: &[&str] = &[];
+
+    /// The other tests run without `OIDC_ISSUER`, so they would all pass if you gave a route to
+    /// `with_public_routes` by mistake. This test sees each route that is in the OpenAPI document.
+    #[tokio::test]
+    async fn only_the_listed_routes_are_public() {
+        let stack = harness().start().await;
+        let url = stack.service.url("/openapi.json");
+        let document = stack.send(http_client().get(url)).await;
+
+        let mut public = BTreeSet::new();
+        for (path, operations) in document["paths"].as_object().unwrap() {
+            for (method, operation) in operations.as_object().unwrap() {
+                // In OpenAPI, the empty requirement says that a request needs no token.
+                let requirements = operation["security"].as_array();
+                if requirements.is_some_and(|requirements| requirements.contains(&json!({}))) {
+                    public.insert(format!("{} {path}", method.to_uppercase()));
+                }
+            }
+        }
+        let listed = PUBLIC_ROUTES.iter().map(ToString::to_string).collect();
+        assert_eq!(
+            public, listed,
+            "the public routes differ from PUBLIC_ROUTES"
+        );
+    }
+
     #[tokio::test]
     #[ignore = "needs schemathesis"]
     async fn responses_match_the_openapi_document() {
