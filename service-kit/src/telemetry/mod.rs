@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use outbox_core::telemetry::TRACE;
-use tracing::{Dispatch, Level, Metadata, Subscriber};
+use tracing::{Dispatch, Event, Level, Metadata, Subscriber};
 use tracing_appender::non_blocking::{NonBlocking, WorkerGuard};
-use tracing_subscriber::filter::{EnvFilter, ParseError, Targets, dynamic_filter_fn, filter_fn};
-use tracing_subscriber::layer::{Context, SubscriberExt};
+use tracing_subscriber::filter::{EnvFilter, ParseError, Targets, filter_fn};
+use tracing_subscriber::layer::{Context, Filter, SubscriberExt};
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, fmt};
@@ -117,7 +117,7 @@ fn subscriber(
     let exporter = tracer.map(|tracer| {
         tracing_opentelemetry::layer()
             .with_tracer(tracer)
-            .with_filter(dynamic_filter_fn(is_exported))
+            .with_filter(ExportFilter)
     });
     let log = log.with_filter(filter_fn(|metadata| metadata.target() != TRACE));
     // RUST_LOG is a global filter. A layer's own filter drops the next event after sqlx has asked
@@ -125,8 +125,10 @@ fn subscriber(
     // and a disabled `debug!` costs only one comparison.
     let subscriber: Dispatch = tracing_subscriber::registry()
         .with(StoreIds)
-        .with(log)
+        // The exporter comes before the log. The log formats a line's fields, and a span within such
+        // a `Display` would overwrite the answer of `ExportFilter` too.
         .with(exporter)
+        .with(log)
         .with(filter_fn(without_payloads(&config.rust_log)))
         .with(filter)
         .into();
@@ -135,18 +137,26 @@ fn subscriber(
 }
 
 /// Decides what the exporter gets, of all that RUST_LOG has enabled.
-///
-/// It gets no log line, because a line can quote data. A span of the level `debug` or `trace` must
-/// be ours, or be within an exported span. Otherwise the background work of dependencies would be
-/// exported too, and the exporter's own HTTP client could cause new spans with each export.
-fn is_exported<S>(metadata: &Metadata<'_>, context: &Context<'_, S>) -> bool
-where
-    S: Subscriber + for<'a> LookupSpan<'a>,
-{
-    metadata.is_span()
-        && (*metadata.level() <= Level::INFO
+struct ExportFilter;
+
+impl<S: Subscriber + for<'a> LookupSpan<'a>> Filter<S> for ExportFilter {
+    /// A span of the level `debug` or `trace` must be ours, or be within an exported span.
+    /// Otherwise the background work of dependencies would be exported too, and the exporter's own
+    /// HTTP client could cause new spans with each export.
+    fn enabled(&self, metadata: &Metadata<'_>, context: &Context<'_, S>) -> bool {
+        *metadata.level() <= Level::INFO
             || metadata.target() == TRACE
-            || context.lookup_current().is_some())
+            || context.lookup_current().is_some()
+    }
+
+    /// The exporter gets no log line, because a line can quote data.
+    ///
+    /// Refusing the line in `enabled` would not do. tracing-subscriber keeps that answer in one bit
+    /// for each thread, and then evaluates the line's fields. In `info!(email, total = total())`, a
+    /// span within `total` overwrites the bit. This method is asked after the fields.
+    fn event_enabled(&self, _: &Event<'_>, _: &Context<'_, S>) -> bool {
+        false
+    }
 }
 
 /// Returns a filter that caps the NATS client at the level `info`, except where a directive that

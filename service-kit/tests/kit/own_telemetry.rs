@@ -149,6 +149,19 @@ async fn each_span_is_a_child_of_its_request_or_event_and_each_line_names_its_tr
 }
 
 #[tokio::test]
+async fn a_line_whose_fields_make_a_span_is_not_exported_and_marks_no_span() {
+    let collector = Collector::start().await;
+    let (service, _nats) = start_exporting(&collector, "info").await;
+    send(http_client().get(service.url("/price"))).await;
+
+    let request = collector.await_span("GET /price", |_| true).await;
+    collector.await_span("total", |_| true).await;
+    assert!(!collector.raw_text().contains("alice@shop.example"));
+    assert_eq!(request.error(), None);
+    await_log_line(&service, "priced late").await;
+}
+
+#[tokio::test]
 async fn a_debug_span_is_exported_within_a_request_and_an_idle_service_exports_nothing() {
     let collector = Collector::start().await;
     let (service, _nats) = start_exporting(&collector, "trace").await;

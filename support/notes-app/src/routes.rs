@@ -22,6 +22,7 @@ pub fn protected(state: &AppState) -> OpenApiRouter {
         .routes(routes!(take_note))
         .route("/any-method", any("secret"))
         .route("/fails", get(StatusCode::BAD_GATEWAY))
+        .route("/price", get(price))
         .route("/rates", get(exchange_rates))
         .route("/report", get(slow_report))
         .merge(with_cors)
@@ -67,6 +68,19 @@ async fn greet(caller: Option<Caller>) -> &'static str {
 /// Says whether the caller may access a resource that has no owner.
 async fn may_access(caller: Caller) -> String {
     caller.may_access(None).to_string()
+}
+
+/// Logs lines whose fields make a span, when they are evaluated or when they are formatted.
+async fn price() {
+    let email = "alice@shop.example";
+    tracing::info!(email, total = total(), "priced");
+    tracing::error!(email, total = total(), "priced too high");
+    tracing::error!(email, total = %std::fmt::from_fn(|f| write!(f, "{}", total())), "priced late");
+}
+
+#[tracing::instrument]
+fn total() -> u32 {
+    42
 }
 
 async fn client_address(ConnectInfo(address): ConnectInfo<SocketAddr>) -> String {
