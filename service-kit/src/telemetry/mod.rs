@@ -83,10 +83,7 @@ fn subscriber(
     queue: NonBlocking,
 ) -> Result<(Dispatch, Option<SdkTracerProvider>), StartError> {
     let invalid_filter = |error: ParseError| StartError::setting("RUST_LOG", error);
-    let export = config
-        .otel_exporter_otlp_endpoint
-        .as_deref()
-        .filter(|endpoint| !endpoint.is_empty());
+    let export = traces::Endpoint::find(config.otel_exporter_otlp_endpoint.as_deref());
     // The spans of requests and events always exist, because log lines get their ids from them. Our
     // other spans have the level `trace`, and only an exporter needs them.
     let span_level = if export.is_some() { "trace" } else { "info" };

@@ -23,30 +23,55 @@ use crate::start::StartError;
 const TRACEPARENT: &str = "traceparent";
 const TRACES_PATH: &str = "/v1/traces";
 
-/// An exporter of spans to `endpoint`, the base of an OTLP receiver over HTTP.
+/// The URL of an OTLP receiver over HTTP, and the variable from which it comes.
+pub(crate) struct Endpoint {
+    variable: &'static str,
+    url: String,
+}
+
+impl Endpoint {
+    /// Returns `None` if no spans are to be exported. `base` is `OTEL_EXPORTER_OTLP_ENDPOINT`.
+    ///
+    /// As OpenTelemetry's specification says, the variable for traces wins, and gets no path added.
+    pub fn find(base: Option<&str>) -> Option<Self> {
+        let variable = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT";
+        if let Some(url) = read_variable(variable) {
+            return Some(Self { variable, url });
+        }
+        let base = base.filter(|base| !base.is_empty())?;
+        // Some providers hand out the base, and others the whole URL.
+        let base = base.trim_end_matches('/').trim_end_matches(TRACES_PATH);
+        Some(Self {
+            variable: "OTEL_EXPORTER_OTLP_ENDPOINT",
+            url: format!("{base}{TRACES_PATH}"),
+        })
+    }
+}
+
+/// An empty variable counts as unset.
+fn read_variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+/// An exporter of spans to `endpoint`.
 pub(crate) fn exporter(
-    endpoint: &str,
+    Endpoint { variable, url }: Endpoint,
     service: &str,
 ) -> Result<(SdkTracerProvider, SdkTracer), StartError> {
-    // Some providers hand out the base, and others the whole URL.
-    let base = endpoint.trim_end_matches('/').trim_end_matches(TRACES_PATH);
-    let endpoint = format!("{base}{TRACES_PATH}");
     let exporter = SpanExporter::builder()
         .with_http()
-        .with_endpoint(without_login(endpoint))
+        .with_endpoint(without_login(url))
         .build();
     let exporter = exporter.map_err(|error| {
         let problem = format!("{error}; write a URL that begins with https:// or http://");
-        StartError::setting("OTEL_EXPORTER_OTLP_ENDPOINT", problem)
+        StartError::setting(variable, problem)
     })?;
     let exporter = LoggingExporter {
         exporter,
+        variable,
         is_failing: AtomicBool::new(false),
     };
-    let name = std::env::var("OTEL_SERVICE_NAME")
-        .ok()
-        .filter(|name| !name.is_empty())
-        .unwrap_or_else(|| service.to_owned());
+    let name = read_variable("OTEL_SERVICE_NAME").unwrap_or_else(|| service.to_owned());
     let resource = Resource::builder().with_service_name(name).build();
     let provider = SdkTracerProvider::builder()
         .with_batch_exporter(exporter)
@@ -73,6 +98,7 @@ fn without_login(endpoint: String) -> String {
 #[derive(Debug)]
 struct LoggingExporter {
     exporter: SpanExporter,
+    variable: &'static str,
     is_failing: AtomicBool,
 }
 
@@ -83,9 +109,9 @@ impl opentelemetry_sdk::trace::SpanExporter for LoggingExporter {
         match &result {
             Err(error) if !was_failing => tracing::warn!(
                 %error,
-                "the trace receiver takes no spans, so they are dropped; check that \
-                 OTEL_EXPORTER_OTLP_ENDPOINT speaks HTTP and not gRPC, and check the credentials in \
-                 OTEL_EXPORTER_OTLP_HEADERS"
+                "the trace receiver takes no spans, so they are dropped; check that {} speaks HTTP \
+                 and not gRPC, and check the credentials in OTEL_EXPORTER_OTLP_HEADERS",
+                self.variable
             ),
             Ok(()) if was_failing => tracing::info!("the trace receiver takes spans again"),
             _ => {}

@@ -174,6 +174,22 @@ async fn a_debug_span_is_exported_within_a_request_and_an_idle_service_exports_n
 }
 
 #[tokio::test]
+async fn the_endpoint_for_traces_works_alone_and_wins_over_the_general_one() {
+    for general in ["", "http://127.0.0.1:1"] {
+        let collector = Collector::start().await;
+        let for_traces = format!("{}/v1/traces", collector.url());
+        let (service, _nats) = start_notes(&[
+            ("OTEL_EXPORTER_OTLP_ENDPOINT", general),
+            ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", &for_traces),
+            ("OTEL_BSP_SCHEDULE_DELAY", "50"),
+        ])
+        .await;
+        send(http_client().get(service.url("/greeting"))).await;
+        collector.await_span("GET /greeting", |_| true).await;
+    }
+}
+
+#[tokio::test]
 async fn a_5xx_is_an_error_and_a_4xx_is_none() {
     let collector = Collector::start().await;
     let (service, _nats) = start_exporting(&collector, "info").await;

@@ -9,12 +9,14 @@ use crate::tree::{self, File};
 const IGNORED: [&str; 1] = ["target/"];
 
 /// Variables that our programs read without clap, mostly within their dependencies.
-const OTHER_VARIABLES: [&str; 6] = [
+const OTHER_VARIABLES: [&str; 8] = [
     "FAULT_SEED",
     "HTTPS_PROXY",
     "NO_PROXY",
     "OTEL_EXPORTER_OTLP_HEADERS",
+    "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
     "OTEL_SERVICE_NAME",
+    "OTEL_TRACES_SAMPLER",
     "SSL_CERT_FILE",
 ];
 
