@@ -48,6 +48,8 @@ pub struct StripeCall {
     pub amount: i64,
     /// How many times this step was requested for this payment, this time included.
     pub attempt: usize,
+    /// Whether the request has the header `traceparent`.
+    pub has_traceparent: bool,
 }
 
 /// What a customer or a bank does to an intent, and how long after a request.
@@ -217,6 +219,7 @@ struct Request {
     /// The id of the intent that the request refers to.
     intent_id: Option<String>,
     key: Option<String>,
+    has_traceparent: bool,
     /// The form of a POST, or the query of a GET.
     form: HashMap<String, String>,
 }
@@ -248,6 +251,7 @@ async fn handle(
         step,
         intent_id: intent_id.map(str::to_owned),
         key: key.map(str::to_owned),
+        has_traceparent: headers.contains_key("traceparent"),
         form,
     };
     let _ = server
@@ -336,6 +340,7 @@ impl Books {
             step: request.step,
             amount: intent.amount,
             attempt: *attempt,
+            has_traceparent: request.has_traceparent,
         };
         self.calls.push(call);
         call

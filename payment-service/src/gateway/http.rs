@@ -2,6 +2,9 @@
 //! is an adapter of yours in front of your provider.
 
 use async_trait::async_trait;
+use opentelemetry::global;
+use opentelemetry_http::HeaderInjector;
+use reqwest::header::HeaderMap;
 use reqwest::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -53,7 +56,7 @@ impl Gateway for HttpGateway {
             &["charges"],
             &[("payment_id", &payment_id.to_string())],
         )?;
-        let page: Page<Entry> = send(request).await?.json()?;
+        let page: Page<Entry> = send(request.headers(trace_headers())).await?.json()?;
         let mut charges = Vec::new();
         for entry in page.charges {
             // A charge of another payment means that the gateway has ignored the filter and sent
@@ -151,10 +154,21 @@ impl HttpGateway {
         send(
             request
                 .header("Idempotency-Key", key.to_string())
+                .headers(trace_headers())
                 .json(body),
         )
         .await
     }
+}
+
+/// Returns the `traceparent` of the current span, so that the spans of your adapter join the
+/// order's trace. Requests to Stripe get no such header, because Stripe is no part of your traces.
+fn trace_headers() -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    global::get_text_map_propagator(|propagator| {
+        propagator.inject(&mut HeaderInjector(&mut headers));
+    });
+    headers
 }
 
 /// Returns `Rejected` if the gateway refuses the request itself, with 400, 402 or 422. A 401 or a

@@ -49,6 +49,7 @@ impl Drop for Telemetry {
 pub fn start(config: &ProcessArgs, service: &str) -> Result<Telemetry, StartError> {
     let (queue, guard) = logs::queue();
     let (subscriber, provider) = subscriber(config, service, queue.clone())?;
+    traces::install_propagator();
     let queue = Arc::new(queue);
     if subscriber.try_init().is_ok() {
         panics::install_hook(Arc::downgrade(&queue));

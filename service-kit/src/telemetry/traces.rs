@@ -5,9 +5,9 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use opentelemetry::Context;
 use opentelemetry::propagation::TextMapPropagator;
 use opentelemetry::trace::{TraceContextExt, TracerProvider};
+use opentelemetry::{Context, global};
 use opentelemetry_otlp::{SpanExporter, WithExportConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
@@ -125,6 +125,14 @@ impl opentelemetry_sdk::trace::SpanExporter for LoggingExporter {
 
     fn set_resource(&mut self, resource: &Resource) {
         self.exporter.set_resource(resource);
+    }
+}
+
+/// Lets your own requests carry a `traceparent` in the usual way, through OpenTelemetry's global
+/// propagator. The default propagator writes no header. If you have installed another, that one stays.
+pub(crate) fn install_propagator() {
+    if global::get_text_map_propagator(|propagator| propagator.fields().next().is_none()) {
+        global::set_text_map_propagator(TraceContextPropagator::new());
     }
 }
 

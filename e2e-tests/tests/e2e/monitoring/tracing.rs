@@ -181,6 +181,25 @@ async fn a_trace_tells_a_failed_charge_from_its_retry_and_from_a_decline() {
     }
 }
 
+#[tokio::test]
+async fn a_charge_carries_its_trace_to_the_http_gateway() {
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    let collector = Collector::start().await;
+    let pair = Pair::builder()
+        .payment_setting("PAYMENT_GATEWAY_URL", gateway.url())
+        .payment_setting("OTEL_EXPORTER_OTLP_ENDPOINT", collector.url())
+        .payment_setting("OTEL_BSP_SCHEDULE_DELAY", "50")
+        .start()
+        .await;
+    place_traced(&pair, 100, "a-request").await;
+
+    let charge = collector.await_span("charge", |_| true).await;
+    assert_eq!(
+        gateway.calls()[0].headers["traceparent"],
+        format!("00-4bf92f3577b34da6a3ce929d0e0e4736-{}-01", charge.id)
+    );
+}
+
 /// The log's lines about an event; every line of it must be JSON.
 fn lines_about(service: &Service, correlation_id: &str) -> Vec<serde_json::Value> {
     let log = service.log();

@@ -10,6 +10,7 @@ use e2e_tests::{
 };
 use futures::{StreamExt, stream};
 use serde_json::json;
+use test_support::collector::Collector;
 use test_support::outboxctl::kinds;
 use test_support::rows::run;
 use test_support::{Postgres, await_rows, eventually, http_client};
@@ -743,4 +744,18 @@ async fn payments_that_wait_for_their_customers_leave_the_rate_to_new_orders() {
         look_ups.count() <= 8,
         "the eight orders waited for more look-ups than orders: {calls:?}"
     );
+}
+
+#[tokio::test]
+async fn no_request_to_stripe_carries_a_trace() {
+    let stripe = FakeStripe::start(ordinary).await;
+    let collector = Collector::start().await;
+    let pair = pair(&stripe).payment_setting("OTEL_EXPORTER_OTLP_ENDPOINT", collector.url());
+    let pair = pair.start().await;
+    let order = place(&pair, 100).await;
+    pair.await_status(order, "paid").await;
+
+    for call in stripe.calls() {
+        assert!(!call.has_traceparent, "{call:?}");
+    }
 }
