@@ -234,11 +234,14 @@ groups:
       # While a service cannot reach its database, most of its gauges keep their last values. And an unready instance
       # gets no requests, so it counts no failed ones. Only this alert lasts as long as such an outage.
       #
-      # Without last_over_time, a failed scrape or a restart would end the alert. The last condition is for instances
-      # that do not have the gauge, because their library is older than 0.4.5. They serve on during a halted rollout.
+      # Without last_over_time, a failed scrape or a restart would end the alert. The second condition leaves a service
+      # that is scaled to zero to ServiceAbsent, although its instances were unready while they stopped. The last
+      # condition is for instances that do not have the gauge, because their library is older than 0.4.5. They serve on
+      # during a halted rollout.
       - alert: ServiceUnready
         expr: |
           group by (namespace, service) (last_over_time(process_ready[5m]) == 0)
+          and on (namespace, service) up{job=~".+-service"}
           unless on (namespace, service) process_ready == 1
           unless on (namespace, service) (up{job=~".+-service"} == 1 unless on (namespace, job, instance) process_ready)
         for: 2m

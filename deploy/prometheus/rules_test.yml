@@ -491,17 +491,31 @@ tests:
   - name: a rolling deploy, a halted rollout and a short failover leave a service ready enough
     interval: 1m
     input_series:
-      - { series: 'process_ready{service="rolling", instance="old"}', values: 1 1 1 0 stale }
-      - { series: 'process_ready{service="rolling", instance="new"}', values: 0 0 0 1x7 }
-      - { series: 'process_ready{service="halted", instance="old"}', values: 1x10 }
-      - { series: 'process_ready{service="halted", instance="new"}', values: 0x10 }
+      - { series: 'process_ready{service="rolling", job="a-service", instance="old"}', values: 1 1 1 0 stale }
+      - { series: 'process_ready{service="rolling", job="a-service", instance="new"}', values: 0 0 0 1x7 }
+      - { series: 'up{service="rolling", job="a-service", instance="new"}', values: 1x10 }
+      - { series: 'process_ready{service="halted", job="a-service", instance="old"}', values: 1x10 }
+      - { series: 'process_ready{service="halted", job="a-service", instance="new"}', values: 0x10 }
+      - { series: 'up{service="halted", job="a-service", instance="new"}', values: 1x10 }
       - { series: 'up{service="upgrade", job="a-service", instance="without-the-gauge"}', values: 1x10 }
       - { series: 'process_ready{service="upgrade", job="a-service", instance="new"}', values: 0x10 }
-      - { series: 'process_ready{service="failover", instance="1"}', values: 1 0 0 1x7 }
+      - { series: 'process_ready{service="failover", job="a-service", instance="1"}', values: 1 0 0 1x7 }
+      - { series: 'up{service="failover", job="a-service", instance="1"}', values: 1x10 }
     promql_expr_test:
       - expr: count_over_time(ALERTS{alertname="ServiceUnready", alertstate="firing"}[10m])
         eval_time: 10m
         exp_samples: []
+
+  - name: a service that is scaled to zero is absent, and not unready
+    interval: 1m
+    input_series:
+      # The last scrape sees the instance during its drain.
+      - { series: 'process_ready{service="shop-service", job="shop-service", instance="1"}', values: 1 1 0 stale }
+      - { series: 'up{service="shop-service", job="shop-service", instance="1"}', values: 1 1 1 stale }
+    promql_expr_test:
+      - expr: group by (alertname) (count_over_time(ALERTS{alertname=~"Service.+", job=~"shop-service|", alertstate="firing"}[10m]))
+        eval_time: 10m
+        exp_samples: [{ labels: '{alertname="ServiceAbsent"}', value: 1 }]
 
   - name: server errors fire, client errors do not
     interval: 1m
