@@ -250,12 +250,31 @@ groups:
           summary: "{{ $labels.service }} has no ready instance"
           runbook_url: docs/runbook.md#serviceunready
 
+      # In these two rules, the line with `or` is for instances that do not have http_responses_total, because their
+      # library is older than 0.4.6. The histogram alone would miss the first failures of each route and status, because
+      # such a series does not start at zero.
+      - record: service:http_server_errors:rate5m
+        expr: |
+          sum by (namespace, service) (
+            sum by (namespace, service, job, instance) (rate(http_responses_total{outcome="server_error"}[5m])) > 0
+            or sum by (namespace, service, job, instance) (rate(http_request_duration_seconds_count{status=~"5.."}[5m]))
+          )
+
+      - record: service:http_responses:rate5m
+        expr: |
+          sum by (namespace, service) (
+            sum by (namespace, service, job, instance) (rate(http_responses_total[5m])) > 0
+            or sum by (namespace, service, job, instance) (rate(http_request_duration_seconds_count[5m]))
+          )
+
+      # One failure among 10,000 requests should wake nobody. With fewer than 100 requests in five minutes, one failure
+      # is enough.
       - alert: RequestsFailing
-        expr: sum by (namespace, service) (rate(http_request_duration_seconds_count{status=~"5.."}[5m])) > 0
+        expr: service:http_server_errors:rate5m / service:http_responses:rate5m > 0.01
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.service }}: {{ $value | humanize }} requests a second fail with a server error"
+          summary: "{{ $labels.service }}: {{ $value | humanizePercentage }} of the requests fail with a server error"
           runbook_url: docs/runbook.md#requestsfailing
 
   - name: payments

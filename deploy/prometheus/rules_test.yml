@@ -517,11 +517,37 @@ tests:
         eval_time: 10m
         exp_samples: [{ labels: '{alertname="ServiceAbsent"}', value: 1 }]
 
-  - name: server errors fire, client errors do not
+  - name: the first server errors of a new instance fire, and so does one error among few requests
     interval: 1m
     input_series:
-      - { series: 'http_request_duration_seconds_count{service="a", status="503"}', values: 0+60x10 }
-      - { series: 'http_request_duration_seconds_count{service="a", status="201"}', values: 0+60x10 }
+      # 30 requests fail between two scrapes. Their series in the histogram begins with 30.
+      - { series: 'http_responses_total{service="burst", outcome="server_error"}', values: 0x5 30x10 }
+      - { series: 'http_responses_total{service="burst", outcome="other"}', values: 0x16 }
+      - { series: 'http_request_duration_seconds_count{service="burst", status="503"}', values: _x6 30x10 }
+      - { series: 'http_responses_total{service="quiet", outcome="server_error"}', values: 0x5 1x10 }
+      - { series: 'http_responses_total{service="quiet", outcome="other"}', values: 0+10x16 }
+      # One error among 10,000 requests, on which the histogram agrees.
+      - { series: 'http_responses_total{service="busy", outcome="server_error"}', values: 1x5 2x10 }
+      - { series: 'http_responses_total{service="busy", outcome="other"}', values: 0+2000x16 }
+      - { series: 'http_request_duration_seconds_count{service="busy", status="503"}', values: 1x5 2x10 }
+      - { series: 'http_request_duration_seconds_count{service="busy", status="201"}', values: 0+2000x16 }
+    promql_expr_test:
+      - expr: group by (service) (count_over_time(ALERTS{alertname="RequestsFailing", alertstate="firing"}[16m]))
+        eval_time: 16m
+        exp_samples:
+          - { labels: '{service="burst"}', value: 1 }
+          - { labels: '{service="quiet"}', value: 1 }
+    alert_rule_test:
+      - { alertname: RequestsFailing, eval_time: 7m, exp_alerts: [] }
+      - { alertname: RequestsFailing, eval_time: 12m, exp_alerts: [] }
+
+  - name: the server errors of an older release count too, no request counts twice, and client errors do not fire
+    interval: 1m
+    input_series:
+      - { series: 'http_request_duration_seconds_count{service="a", instance="old", status="503"}', values: 0+60x10 }
+      - { series: 'http_request_duration_seconds_count{service="a", instance="new", status="201"}', values: 0+60x10 }
+      - { series: 'http_responses_total{service="a", instance="new", outcome="other"}', values: 0+60x10 }
+      - { series: 'http_responses_total{service="a", instance="new", outcome="server_error"}', values: 0x10 }
       - { series: 'http_request_duration_seconds_count{service="b", status="422"}', values: 0+60x10 }
     alert_rule_test:
       - { alertname: RequestsFailing, eval_time: 2m, exp_alerts: [] }
@@ -530,7 +556,7 @@ tests:
         exp_alerts:
           - exp_labels: { service: a, severity: critical }
             exp_annotations:
-              summary: "a: 1 requests a second fail with a server error"
+              summary: "a: 50% of the requests fail with a server error"
               runbook_url: docs/runbook.md#requestsfailing
 
   - name: CDC fires only if no relay reads the WAL

@@ -35,7 +35,7 @@ use crate::http::problem::{Cause, Problem};
 use crate::http::read_limit::{ReadLimits, limit_reads};
 use crate::http::refusals::{Refusal, Refusals};
 use crate::http::routes::Routes;
-use crate::telemetry::metrics::HTTP_SECONDS;
+use crate::telemetry::metrics::{HTTP_RESPONSES, HTTP_SECONDS};
 use crate::telemetry::traces;
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
@@ -50,6 +50,11 @@ pub fn with_middleware(
     read_connections: u32,
     issuer: Option<Arc<Issuer>>,
 ) -> Router {
+    // Prometheus sees only increases. If the series of server errors began with the first 30 of them,
+    // no alert would notice those 30.
+    for status in [200, 500] {
+        response_counter(status).increment(0);
+    }
     // The first one is the outermost.
     let layers = (
         map_request(drop_invalid_request_id),
@@ -254,7 +259,17 @@ impl Drop for RequestTimer {
             ("status", status),
         ];
         metrics::histogram!(HTTP_SECONDS, &labels).record(self.started.elapsed());
+        response_counter(self.status).increment(1);
     }
+}
+
+fn response_counter(status: u16) -> metrics::Counter {
+    let outcome = if status >= 500 {
+        "server_error"
+    } else {
+        "other"
+    };
+    metrics::counter!(HTTP_RESPONSES, "outcome" => outcome)
 }
 
 fn event_context(request: &Request) -> EventContext {

@@ -8,6 +8,7 @@ pub use outbox_core::telemetry::metric::*;
 
 outbox_core::metrics_table! {
     HTTP_SECONDS: Histogram "http_request_duration_seconds" ["method", "route", "status"] "Duration of HTTP requests, by route template. Status 499: the client disconnected first.";
+    HTTP_RESPONSES: Counter "http_responses_total" ["outcome"] "HTTP requests that have ended; outcome is server_error (5xx) or other. Unlike the histogram, this counter starts at 0, so an alert sees the first failures.";
     LOG_DROPPED: Counter "log_dropped_lines_total" [] "Log lines dropped because standard error was blocked or failed.";
     BUILD_INFO: Gauge "process_build_info" ["program", "version"] "Always 1. The labels say which release runs.";
     READY: Gauge "process_ready" [] "1 if /health/ready succeeds, and otherwise 0. A separate relay does not have this gauge.";
