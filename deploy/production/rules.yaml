@@ -34,15 +34,16 @@ spec:
             summary: "{{ $labels.service }}: {{ $value }} events are unpublished, and the backlog is growing"
             runbook_url: docs/runbook.md#outboxbackloggrowing
 
+        # The histogram counts each published event, as outbox_published_total does. But that counter has a series for
+        # each event type, which begins with the first such event, and a series that begins with 1 has no rate.
         - alert: OutboxNotPublishing
           expr: |
-            sum by (namespace, service) (rate(outbox_appended_total[5m])) > 0
-            unless sum by (namespace, service) (rate(outbox_published_total[5m])) > 0
-            and max by (namespace, service) (outbox_oldest_unpublished_age_seconds) > 0
+            max by (namespace, service) (outbox_oldest_unpublished_age_seconds) > 60
+            unless sum by (namespace, service) (rate(outbox_append_to_ack_seconds_count[5m])) > 0
           for: 5m
           labels: { severity: critical }
           annotations:
-            summary: "{{ $labels.service }}: the service appends events, and no relay publishes them"
+            summary: "{{ $labels.service }}: events are waiting, and no relay publishes them"
             runbook_url: docs/runbook.md#outboxnotpublishing
 
         - alert: OutboxEventsFailed
@@ -226,11 +227,14 @@ spec:
         # While a service cannot reach its database, most of its gauges keep their last values. And an unready instance
         # gets no requests, so it counts no failed ones. Only this alert lasts as long as such an outage.
         #
-        # Without last_over_time, a failed scrape or a restart would end the alert. The last condition is for instances
-        # that do not have the gauge, because their library is older than 0.4.5. They serve on during a halted rollout.
+        # Without last_over_time, a failed scrape or a restart would end the alert. The second condition leaves a service
+        # that is scaled to zero to ServiceAbsent, although its instances were unready while they stopped. The last
+        # condition is for instances that do not have the gauge, because their library is older than 0.4.5. They serve on
+        # during a halted rollout.
         - alert: ServiceUnready
           expr: |
             group by (namespace, service) (last_over_time(process_ready[5m]) == 0)
+            and on (namespace, service) up{job=~".+-service"}
             unless on (namespace, service) process_ready == 1
             unless on (namespace, service) (up{job=~".+-service"} == 1 unless on (namespace, job, instance) process_ready)
           for: 2m
@@ -239,12 +243,31 @@ spec:
             summary: "{{ $labels.service }} has no ready instance"
             runbook_url: docs/runbook.md#serviceunready
 
+        # In these two rules, the line with `or` is for instances that do not have http_responses_total, because their
+        # library is older than 0.4.6. The histogram alone would miss the first failures of each route and status, because
+        # such a series does not start at zero.
+        - record: service:http_server_errors:rate5m
+          expr: |
+            sum by (namespace, service) (
+              sum by (namespace, service, job, instance) (rate(http_responses_total{outcome="server_error"}[5m])) > 0
+              or sum by (namespace, service, job, instance) (rate(http_request_duration_seconds_count{status=~"5.."}[5m]))
+            )
+
+        - record: service:http_responses:rate5m
+          expr: |
+            sum by (namespace, service) (
+              sum by (namespace, service, job, instance) (rate(http_responses_total[5m])) > 0
+              or sum by (namespace, service, job, instance) (rate(http_request_duration_seconds_count[5m]))
+            )
+
+        # One failure among 10,000 requests should wake nobody. With fewer than 100 requests in five minutes, one failure
+        # is enough.
         - alert: RequestsFailing
-          expr: sum by (namespace, service) (rate(http_request_duration_seconds_count{status=~"5.."}[5m])) > 0
+          expr: service:http_server_errors:rate5m / service:http_responses:rate5m > 0.01
           for: 2m
           labels: { severity: critical }
           annotations:
-            summary: "{{ $labels.service }}: {{ $value | humanize }} requests a second fail with a server error"
+            summary: "{{ $labels.service }}: {{ $value | humanizePercentage }} of the requests fail with a server error"
             runbook_url: docs/runbook.md#requestsfailing
 
     - name: payments
@@ -264,7 +287,7 @@ spec:
         #
         # The parked events of payment-service are left out, because they normally wait for the gateway. The last two
         # conditions find a service that cannot read its stream, and so cannot report its lag either. They use `changes`
-        # of the sum, because a counter that begins with 1 has no rate.
+        # of the sum, because in a library older than 0.4.6, the counter of deliveries begins with 1, and so has no rate.
         #
         # Those two conditions need both services in the same namespace, and fire all the time otherwise. If each service
         # has a namespace of its own, write `unless on ()` in both. With several such installations, also copy the rule
@@ -276,9 +299,9 @@ spec:
               or inbox_dead_letters{service=~"order-service|payment-service"} > 0
               or inbox_gaps{service="payment-service"} > 0
               or inbox_parked_events{service="order-service"} > 0
-              or (rate(outbox_published_total{service="payment-service"}[3m]) > 0
+              or (rate(outbox_append_to_ack_seconds_count{service="payment-service"}[3m]) > 0
                 unless on (namespace) changes(sum by (namespace) (inbox_deliveries_total{consumer="order-service"})[3m:]) > 0)
-              or (rate(outbox_published_total{service="order-service"}[3m]) > 0
+              or (rate(outbox_append_to_ack_seconds_count{service="order-service"}[3m]) > 0
                 unless on (namespace) changes(sum by (namespace) (inbox_deliveries_total{consumer="payment-service"})[3m:]) > 0)
             )
           for: 5m

@@ -42,15 +42,16 @@ groups:
           summary: "{{ $labels.service }}: {{ $value }} events are unpublished, and the backlog is growing"
           runbook_url: docs/runbook.md#outboxbackloggrowing
 
+      # The histogram counts each published event, as outbox_published_total does. But that counter has a series for
+      # each event type, which begins with the first such event, and a series that begins with 1 has no rate.
       - alert: OutboxNotPublishing
         expr: |
-          sum by (namespace, service) (rate(outbox_appended_total[5m])) > 0
-          unless sum by (namespace, service) (rate(outbox_published_total[5m])) > 0
-          and max by (namespace, service) (outbox_oldest_unpublished_age_seconds) > 0
+          max by (namespace, service) (outbox_oldest_unpublished_age_seconds) > 60
+          unless sum by (namespace, service) (rate(outbox_append_to_ack_seconds_count[5m])) > 0
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.service }}: the service appends events, and no relay publishes them"
+          summary: "{{ $labels.service }}: events are waiting, and no relay publishes them"
           runbook_url: docs/runbook.md#outboxnotpublishing
 
       - alert: OutboxEventsFailed
@@ -294,7 +295,7 @@ groups:
       #
       # The parked events of payment-service are left out, because they normally wait for the gateway. The last two
       # conditions find a service that cannot read its stream, and so cannot report its lag either. They use `changes`
-      # of the sum, because a counter that begins with 1 has no rate.
+      # of the sum, because in a library older than 0.4.6, the counter of deliveries begins with 1, and so has no rate.
       #
       # Those two conditions need both services in the same namespace, and fire all the time otherwise. If each service
       # has a namespace of its own, write `unless on ()` in both. With several such installations, also copy the rule
@@ -306,9 +307,9 @@ groups:
             or inbox_dead_letters{service=~"order-service|payment-service"} > 0
             or inbox_gaps{service="payment-service"} > 0
             or inbox_parked_events{service="order-service"} > 0
-            or (rate(outbox_published_total{service="payment-service"}[3m]) > 0
+            or (rate(outbox_append_to_ack_seconds_count{service="payment-service"}[3m]) > 0
               unless on (namespace) changes(sum by (namespace) (inbox_deliveries_total{consumer="order-service"})[3m:]) > 0)
-            or (rate(outbox_published_total{service="order-service"}[3m]) > 0
+            or (rate(outbox_append_to_ack_seconds_count{service="order-service"}[3m]) > 0
               unless on (namespace) changes(sum by (namespace) (inbox_deliveries_total{consumer="payment-service"})[3m:]) > 0)
           )
         for: 5m

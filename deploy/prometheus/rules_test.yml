@@ -49,21 +49,18 @@ tests:
               summary: "full: 100000 events are unpublished, and the backlog is growing"
               runbook_url: docs/runbook.md#outboxbackloggrowing
 
-  - name: appends without a publish fire, appends with publishes and silence do not
+  - name: waiting events without a publish fire, a backlog with publishes and silence do not
     interval: 1m
     input_series:
-      - { series: 'outbox_appended_total{service="stuck", event_type="OrderCreated"}', values: 0+5x20 }
-      - { series: 'outbox_published_total{service="stuck", event_type="OrderCreated"}', values: 7x20 }
-      - { series: 'outbox_appended_total{service="new", event_type="OrderCreated"}', values: 0+5x20 }
-      - { series: 'outbox_appended_total{service="well", event_type="OrderCreated"}', values: 0+5x20 }
+      - { series: 'outbox_append_to_ack_seconds_count{service="stuck"}', values: 7x20 }
       # From a separate relay process.
-      - { series: 'outbox_published_total{service="well", job="relay", event_type="OrderCreated"}', values: 0+5x20 }
-      - { series: 'outbox_appended_total{service="idle", event_type="OrderCreated"}', values: 9x20 }
-      - { series: 'outbox_published_total{service="idle", event_type="OrderCreated"}', values: 9x20 }
-      # Two events, each the first of its relay: a counter that begins with 1 has no rate.
-      - { series: 'outbox_appended_total{service="quiet", event_type="OrderCreated"}', values: 3 4 4 4 4 5x15 }
-      - { series: 'outbox_published_total{service="quiet", instance="1", event_type="OrderCreated"}', values: _ 1x19 }
-      - { series: 'outbox_published_total{service="quiet", instance="2", event_type="OrderCreated"}', values: _x5 1x15 }
+      - { series: 'outbox_append_to_ack_seconds_count{service="well", job="relay"}', values: 0+5x20 }
+      - { series: 'outbox_oldest_unpublished_age_seconds{service="well"}', values: 120x20 }
+      - { series: 'outbox_append_to_ack_seconds_count{service="idle"}', values: 9x20 }
+      - { series: 'outbox_oldest_unpublished_age_seconds{service="idle"}', values: 0x20 }
+      # Two events, each the first of its relay. In a library older than 0.4.6, such a series begins with 1.
+      - { series: 'outbox_append_to_ack_seconds_count{service="quiet", instance="1"}', values: _ 1x19 }
+      - { series: 'outbox_append_to_ack_seconds_count{service="quiet", instance="2"}', values: _x5 1x15 }
       - { series: 'outbox_oldest_unpublished_age_seconds{service="quiet"}', values: 0x20 }
       - { series: 'outbox_oldest_unpublished_age_seconds{service="stuck"}', values: 0+60x20 }
       - { series: 'outbox_oldest_unpublished_age_seconds{service="new"}', values: 0+60x20 }
@@ -74,18 +71,18 @@ tests:
         exp_alerts:
           - exp_labels: { service: stuck, severity: critical }
             exp_annotations:
-              summary: "stuck: the service appends events, and no relay publishes them"
+              summary: "stuck: events are waiting, and no relay publishes them"
               runbook_url: docs/runbook.md#outboxnotpublishing
           - exp_labels: { service: new, severity: critical }
             exp_annotations:
-              summary: "new: the service appends events, and no relay publishes them"
+              summary: "new: events are waiting, and no relay publishes them"
               runbook_url: docs/runbook.md#outboxnotpublishing
 
   - name: a relay that restarts beside a last order does not fire
     interval: 1m
     input_series:
-      - { series: 'outbox_appended_total{service="a", event_type="OrderCreated"}', values: 3x9 4x20 }
-      - { series: 'outbox_published_total{service="a", event_type="OrderCreated"}', values: _x9 1x20 }
+      - { series: 'outbox_oldest_unpublished_age_seconds{service="a"}', values: 0x8 90 0x20 }
+      - { series: 'outbox_append_to_ack_seconds_count{service="a"}', values: _x9 1x20 }
     alert_rule_test:
       - { alertname: OutboxNotPublishing, eval_time: 14m, exp_alerts: [] }
       - { alertname: OutboxNotPublishing, eval_time: 15m, exp_alerts: [] }
@@ -299,9 +296,9 @@ tests:
   - name: events that the other service does not receive are critical, whether it has stopped reading or has never read
     interval: 1m
     input_series:
-      - { series: 'outbox_published_total{service="payment-service"}', values: 0+5x20 }
+      - { series: 'outbox_append_to_ack_seconds_count{service="payment-service"}', values: 0+5x20 }
       - { series: 'inbox_deliveries_total{service="order-service", consumer="order-service"}', values: 0+5x6 30x14 }
-      - { series: 'outbox_published_total{service="order-service"}', values: 0+5x20 }
+      - { series: 'outbox_append_to_ack_seconds_count{service="order-service"}', values: 0+5x20 }
       - { series: 'inbox_deliveries_total{service="payment-service", consumer="timeouts"}', values: 0+5x20 }
     alert_rule_test:
       - alertname: OrdersStuck
@@ -326,7 +323,7 @@ tests:
   - name: a quiet shop whose payments each reach another new instance is not stuck
     interval: 1m
     input_series:
-      - { series: 'outbox_published_total{service="payment-service"}', values: 7 8 8 9 9 10 10 11x10 }
+      - { series: 'outbox_append_to_ack_seconds_count{service="payment-service"}', values: 7 8 8 9 9 10 10 11x10 }
       - { series: 'inbox_deliveries_total{consumer="order-service", instance="1"}', values: _ 1x16 }
       - { series: 'inbox_deliveries_total{consumer="order-service", instance="2"}', values: _x3 1x14 }
       - { series: 'inbox_deliveries_total{consumer="order-service", instance="3"}', values: _x5 1x12 }
@@ -600,11 +597,9 @@ tests:
   - name: a relay that stalls fires beside a healthy installation
     interval: 1m
     input_series:
-      - { series: 'outbox_appended_total{namespace="faulty", service="order-service"}', values: 0+5x25 }
-      - { series: 'outbox_published_total{namespace="faulty", service="order-service"}', values: 7x25 }
+      - { series: 'outbox_append_to_ack_seconds_count{namespace="faulty", service="order-service"}', values: 7x25 }
       - { series: 'outbox_oldest_unpublished_age_seconds{namespace="faulty", service="order-service"}', values: 0+60x25 }
-      - { series: 'outbox_appended_total{namespace="healthy", service="order-service"}', values: 0+5x25 }
-      - { series: 'outbox_published_total{namespace="healthy", service="order-service"}', values: 0+5x25 }
+      - { series: 'outbox_append_to_ack_seconds_count{namespace="healthy", service="order-service"}', values: 0+5x25 }
       - { series: 'outbox_oldest_unpublished_age_seconds{namespace="healthy", service="order-service"}', values: 0x25 }
     alert_rule_test:
       - alertname: OutboxEventsLate
@@ -619,14 +614,14 @@ tests:
         exp_alerts:
           - exp_labels: { namespace: faulty, service: order-service, severity: critical }
             exp_annotations:
-              summary: "order-service: the service appends events, and no relay publishes them"
+              summary: "order-service: events are waiting, and no relay publishes them"
               runbook_url: docs/runbook.md#outboxnotpublishing
 
   - name: a consumer that hangs fires beside a healthy installation
     interval: 1m
     input_series:
-      - { series: 'outbox_published_total{namespace="faulty", service="order-service"}', values: 0+5x25 }
-      - { series: 'outbox_published_total{namespace="healthy", service="order-service"}', values: 0+5x25 }
+      - { series: 'outbox_append_to_ack_seconds_count{namespace="faulty", service="order-service"}', values: 0+5x25 }
+      - { series: 'outbox_append_to_ack_seconds_count{namespace="healthy", service="order-service"}', values: 0+5x25 }
       - { series: 'inbox_deliveries_total{namespace="healthy", service="payment-service", consumer="payment-service"}', values: 0+5x25 }
       - { series: 'inbox_deliveries_total{namespace="faulty", service="payment-service", consumer="payment-service"}', values: 7x25 }
       - { series: 'inbox_consumer_pending_messages{namespace="faulty", service="payment-service", consumer="payment-service"}', values: 0+5x25 }
@@ -652,8 +647,8 @@ tests:
   - name: a stream that cannot be read fires beside a healthy installation
     interval: 1m
     input_series:
-      - { series: 'outbox_published_total{namespace="faulty", service="order-service"}', values: 0+5x25 }
-      - { series: 'outbox_published_total{namespace="healthy", service="order-service"}', values: 0+5x25 }
+      - { series: 'outbox_append_to_ack_seconds_count{namespace="faulty", service="order-service"}', values: 0+5x25 }
+      - { series: 'outbox_append_to_ack_seconds_count{namespace="healthy", service="order-service"}', values: 0+5x25 }
       - { series: 'inbox_deliveries_total{namespace="healthy", service="payment-service", consumer="payment-service"}', values: 0+5x25 }
     alert_rule_test:
       - alertname: OrdersStuck
@@ -667,8 +662,8 @@ tests:
   - name: a service without a pod fires beside a healthy installation
     interval: 1m
     input_series:
-      - { series: 'outbox_published_total{namespace="faulty", service="order-service"}', values: 0+5x25 }
-      - { series: 'outbox_published_total{namespace="healthy", service="order-service"}', values: 0+5x25 }
+      - { series: 'outbox_append_to_ack_seconds_count{namespace="faulty", service="order-service"}', values: 0+5x25 }
+      - { series: 'outbox_append_to_ack_seconds_count{namespace="healthy", service="order-service"}', values: 0+5x25 }
       - { series: 'inbox_deliveries_total{namespace="healthy", service="payment-service", consumer="payment-service"}', values: 0+5x25 }
       - { series: 'up{namespace="faulty", job="order-service"}', values: 1x25 }
       - { series: 'up{namespace="faulty", job="payment-service"}', values: 1 1 stale }

@@ -1,21 +1,32 @@
 //! The metrics that count what has become of consumed events.
 
+use strum::VariantNames;
+
 use super::commit::Committer;
 use super::parked_store::ParkedReason;
 use super::step::Outcome;
 use crate::event::Envelope;
-use crate::nats::stream::enum_name;
 use crate::telemetry::metric;
+
+const OTHER_TYPE: &str = "other";
+const MALFORMED: &str = "malformed";
+
+/// Exports each series of deliveries as 0. An alert looks for an increase, and would miss the first
+/// deliveries if their series began with them.
+pub fn start_at_zero(committer: &Committer) {
+    let handled_types = committer.handlers.routes().map(|route| route.event_type);
+    for event_type in handled_types.chain([OTHER_TYPE]) {
+        for outcome in Outcome::VARIANTS {
+            deliveries(committer, event_type, outcome).increment(0);
+        }
+    }
+    deliveries(committer, MALFORMED, Outcome::Dead.into()).increment(0);
+}
 
 /// Counts a message that is done. A malformed message has no `event`.
 pub fn count_outcome(committer: &Committer, outcome: Outcome, event: Option<&Envelope>) {
-    metrics::counter!(
-        metric::DELIVERIES,
-        "consumer" => committer.consumer.clone(),
-        "event_type" => event.map_or("malformed", |event| type_label(committer, event)),
-        "outcome" => enum_name(outcome),
-    )
-    .increment(1);
+    let event_type = event.map_or(MALFORMED, |event| type_label(committer, event));
+    deliveries(committer, event_type, outcome.into()).increment(1);
     if outcome == Outcome::Applied
         && let Some(age) = event.and_then(Envelope::appended_at).and_then(metric::age)
     {
@@ -32,9 +43,22 @@ pub fn count_parked(committer: &Committer, event: &Envelope, reason: ParkedReaso
     .increment(1);
 }
 
+fn deliveries(
+    committer: &Committer,
+    event_type: &'static str,
+    outcome: &'static str,
+) -> metrics::Counter {
+    metrics::counter!(
+        metric::DELIVERIES,
+        "consumer" => committer.consumer.clone(),
+        "event_type" => event_type,
+        "outcome" => outcome,
+    )
+}
+
 /// Only the types that have a handler become label values. Otherwise a producer could create any
 /// number of time series in this service, by inventing event types.
 fn type_label(committer: &Committer, event: &Envelope) -> &'static str {
     let route = committer.handlers.find(event);
-    route.map_or("other", |route| route.event_type)
+    route.map_or(OTHER_TYPE, |route| route.event_type)
 }

@@ -22,7 +22,7 @@ use tracing::Instrument;
 use super::aggregate_batch::AggregateBatches;
 use super::called_event::CalledEvent;
 use super::commit::{Committer, LOCK_TIMEOUT};
-use super::counters::count_outcome;
+use super::counters::{self, count_outcome};
 use super::database_epoch::{EpochCache, EpochSource};
 use super::handlers::{Handlers, Route};
 use super::inbox::{self, InFlight, InboxState, ParkedClaim, Verdict};
@@ -82,6 +82,7 @@ impl Processor {
             handlers,
             wake_parked_loop: Wakeup::default(),
         });
+        counters::start_at_zero(&committer);
         let lines = WaitingLines::default();
         let stopped = CancellationToken::new();
         let reader = Arc::clone(&committer);

@@ -17,7 +17,8 @@ use std::time::Duration;
 
 /// What has become of a message. Every outcome is committed in the database, so you may acknowledge
 /// the message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr, strum::VariantNames)]
+#[strum(serialize_all = "lowercase")]
 #[non_exhaustive]
 pub enum Outcome {
     /// This delivery has applied the event.

@@ -141,6 +141,8 @@ impl Relay {
         ] {
             metrics::counter!(name).increment(0);
         }
+        // The alerts read the number of published events from this histogram.
+        _ = metrics::histogram!(metric::APPEND_TO_ACK_SECONDS);
         // Only the batch that holds this permit may contain events that have failed before.
         // Otherwise, events that time out again and again could fill every batch in flight, and new
         // events would wait behind them.

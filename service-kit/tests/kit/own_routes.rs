@@ -164,6 +164,21 @@ async fn a_route_can_extract_the_address_of_its_client() {
 }
 
 #[tokio::test]
+async fn only_a_5xx_is_counted_as_a_server_error() {
+    let (service, _nats) = start_notes(&[]).await;
+    for path in ["/fails", "/greeting", "/unknown"] {
+        send(get(&service, path)).await;
+    }
+    let page = send(http_client().get(service.admin_url("/metrics"))).await;
+    for expected in [
+        r#"http_responses_total{outcome="server_error"} 1"#,
+        r#"http_responses_total{outcome="other"} 2"#,
+    ] {
+        assert!(page.body.lines().any(|line| line == expected), "{page:?}");
+    }
+}
+
+#[tokio::test]
 async fn the_fallback_of_a_router_is_used() {
     let (service, _nats) = start_notes(&[]).await;
     let response = send(get(&service, "/unknown")).await;

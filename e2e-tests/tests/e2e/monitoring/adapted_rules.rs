@@ -43,8 +43,8 @@ async fn assert_fires_for(rules: &str, alert: &str, series: &[&str], namespaces:
 async fn with_a_namespace_for_each_service_only_stuck_orders_fire() {
     let rules = read(RULES).replace("unless on (namespace)", &advice("unless on"));
     let series = [
-        "outbox_published_total{namespace='orders', service='order-service'}",
-        "outbox_published_total{namespace='payments', service='payment-service'}",
+        "outbox_append_to_ack_seconds_count{namespace='orders', service='order-service'}",
+        "outbox_append_to_ack_seconds_count{namespace='payments', service='payment-service'}",
         "inbox_deliveries_total{namespace='orders', consumer='order-service'}",
         "inbox_deliveries_total{namespace='payments', consumer='payment-service'}",
     ];

@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::http::{connect, start_without_broker};
-use crate::support::monitoring::all_metrics;
+use crate::support::monitoring::{RULES, all_metrics, read};
 use crate::support::orders::{event_of, publish_order_created, publish_order_event};
 
 struct Series<'a> {
@@ -26,7 +26,7 @@ fn series(page: &str) -> Vec<Series<'_>> {
     let lines = page
         .lines()
         .filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let read = |line| {
+    let parse = |line| {
         let (text, value) = str::rsplit_once(line, ' ').expect("a value");
         let (name, labels) = text.split_once('{').unwrap_or((text, ""));
         let part_of = |metric: &Metric, part: &str| name.strip_suffix(part) == Some(metric.name);
@@ -53,7 +53,7 @@ fn series(page: &str) -> Vec<Series<'_>> {
             value: value.parse().expect("a number"),
         })
     };
-    lines.filter_map(read).collect()
+    lines.filter_map(parse).collect()
 }
 
 /// Locks an expired row, so that retention cannot delete it.
@@ -230,6 +230,62 @@ async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
             }
         },
     )
+    .await;
+}
+
+/// Returns the selectors whose increase a rule reads, such as `inbox_deliveries_total{consumer="a"}`.
+fn selectors_with_increase(rules: &str) -> BTreeSet<&str> {
+    let mut selectors = BTreeSet::new();
+    for line in rules.lines().filter(|line| !line.trim().starts_with('#')) {
+        for function in ["rate(", "increase(", "changes("] {
+            for argument in line.split(function).skip(1) {
+                let (before_range, _) = argument.split_once('[').expect("it has a range");
+                let innermost = before_range.rsplit('(').next().unwrap();
+                selectors.insert(innermost.trim_end_matches(')'));
+            }
+        }
+    }
+    selectors
+}
+
+/// Returns true if one of `series` has the selector's name and labels. For a label with
+/// alternatives, as in `event_type=~"A|B"`, each alternative needs a series.
+fn has_series(series: &[&str], selector: &str) -> bool {
+    let (name, matchers) = selector.split_once('{').unwrap_or((selector, ""));
+    let named = Vec::from_iter(series.iter().filter(|series| series.starts_with(name)));
+    let matchers = matchers.trim_end_matches('}').split(", ");
+    let has_label = |(label, values): (&str, &str)| {
+        values.trim_matches(['~', '"']).split('|').all(|value| {
+            let pair = format!("{label}=\"{value}\"");
+            // Prometheus adds the label `service`.
+            label == "service" || named.iter().any(|series| series.contains(&pair))
+        })
+    };
+    !named.is_empty()
+        && matchers
+            .filter_map(|matcher| matcher.split_once('='))
+            .all(has_label)
+}
+
+#[tokio::test]
+async fn every_counter_whose_increase_a_rule_reads_starts_at_zero() {
+    let rules = read(RULES);
+    let mut selectors = selectors_with_increase(&rules);
+    // The rules read this histogram only where an older release lacks `http_responses_total`.
+    selectors.retain(|selector| !selector.starts_with(metrics::HTTP_SECONDS));
+    assert!(selectors.len() > 8, "{selectors:?}");
+    let pair = Pair::start().await;
+
+    eventually(WAIT_TIMEOUT, "each series is there", async || {
+        let pages = scrape(&pair.orders[0]).await + &scrape(&pair.payments[0]).await;
+        let at_zero = series(&pages)
+            .into_iter()
+            .filter(|series| series.value == 0.0);
+        let at_zero = Vec::from_iter(at_zero.map(|series| series.text));
+        let mut missing = selectors.clone();
+        missing.retain(|selector| !has_series(&at_zero, selector));
+        missing.is_empty().then_some(()).ok_or(missing)
+    })
     .await;
 }
 
