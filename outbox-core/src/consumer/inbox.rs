@@ -21,7 +21,6 @@ use super::step::{ConsumerError, Outcome};
 use crate::db::lease::Lease;
 use crate::db::{Timestamp, column};
 use crate::event::{CAUSED_BY_MESSAGE, Envelope, WireMessage};
-use crate::nats::stream::enum_name;
 use crate::outbox::derived;
 use crate::telemetry::trace::{TraceLink, mark_failed};
 
@@ -68,7 +67,7 @@ impl InFlight {
     /// because an event is also parked if it has only come too early.
     pub fn end_span(&self, result: &Result<Outcome, ConsumerError>) {
         if let Ok(outcome) = result {
-            self.span.record("outcome", enum_name(*outcome));
+            self.span.record("outcome", <&str>::from(outcome));
         }
         let error_of_inbox = match result {
             Ok(Outcome::Dead) => Some("dead_letter"),
