@@ -184,7 +184,7 @@ impl Settlement {
 
         if let (None, Some(error)) = (old_error, &payment.refund_error) {
             tracing::error!(
-                event_id = %payment.id, order_id = %payment.order_id, correlation_id = context.correlation_id, error,
+                payment_id = %payment.id, order_id = %payment.order_id, correlation_id = context.correlation_id, error,
                 "a payment is not refunded; outboxctl status reports it until it is"
             );
         }
