@@ -28,10 +28,6 @@ pub struct Client {
 
 impl Client {
     pub fn new(config: &GatewayConfig) -> Result<Self, StartError> {
-        // rustls needs a cryptography provider. The connections to the database and the broker use
-        // the same provider, and installing it a second time changes nothing, so the error is
-        // ignored.
-        let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
         let mut http = reqwest::Client::builder()
             .timeout(config.timeout)
             .redirect(reqwest::redirect::Policy::none());
