@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
+use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use jsonwebtoken::crypto::aws_lc;
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::jwk::{Jwk, JwkSet};
@@ -44,8 +44,8 @@ pub struct Issuer {
     client: Client,
     keys: watch::Sender<JwkSet>,
     refresh: Notify,
-    /// Allows one warning a minute for each setting.
-    warnings: DefaultKeyedRateLimiter<&'static str>,
+    /// Allows one warning a minute.
+    warnings: DefaultDirectRateLimiter,
 }
 
 impl Issuer {
@@ -72,7 +72,7 @@ impl Issuer {
             client,
             keys,
             refresh: Notify::new(),
-            warnings: RateLimiter::keyed(Quota::per_minute(NonZeroU32::MIN)),
+            warnings: RateLimiter::direct(Quota::per_minute(NonZeroU32::MIN)),
         }))
     }
 
@@ -109,7 +109,7 @@ impl Issuer {
             "iss" => ("OIDC_ISSUER", &self.url),
             _ => return,
         };
-        if self.warnings.check_key(&setting).is_ok() {
+        if self.warnings.check().is_ok() {
             tracing::warn!(
                 expected,
                 "refused a token with a good signature, because its claim {claim} is missing or \
