@@ -1,13 +1,21 @@
--- The current tables and functions of outbox-core, for you to read. To create them, call
--- `outbox_core::migrate`, and do not run this file.
+-- The tables and functions of outbox-core, for you to read. To create them, call
+-- `outbox_core::migrate`, and do not run this file. A test compares the file with the migrations.
 --
--- Each function appears once, with its newest definition, and each ALTER follows the table or
--- function that it changes. The file is generated from the migrations, so after you have added one,
--- run: UPDATE_EXPECT=1 cargo test --workspace schema::
+-- The first three parts are the main path, which docs/walkthrough.md follows with one order. You
+-- can skip the others on a first reading. docs/glossary.md explains the terms.
+--
+-- 1. The outbox       outbox_events, outbox_deliveries, outbox_append
+-- 2. The relay        outbox_claim, outbox_mark_published
+-- 3. The inbox        processed_events, inbox_sequences, parked_events, dead_letters
+-- 4. Subscriptions    what each release consumes, rebuilds and timeouts
+-- 5. Recovery         the write barrier, and what the reconciler knows about lost data
+-- 6. Operators        incidents, gaps and the audit log
 
 ----------------------------------------------------------------------------------------------------
--- The outbox: the events that were committed together with their changes, and what the relay still
--- has to do for each of them.
+-- 1. The outbox
+--
+-- The outbox holds the events that were committed together with their changes, and what the relay
+-- still has to do for each of them.
 --
 -- An event is wide and never changes. Its delivery is narrow, and is updated at least twice: when
 -- it is leased and when it is published. PostgreSQL copies the whole row on each update, so with
@@ -15,8 +23,8 @@
 
 CREATE TABLE outbox_events (
     event_id           uuid        PRIMARY KEY,
-    -- "C" compares bytes, which is faster than a language's rules and never changes with an
-    -- upgrade.
+    -- An aggregate, such as order 42, has a type and an id. The collation "C" compares bytes, which
+    -- is faster than a language's rules, and never changes with an upgrade of the operating system.
     aggregate_type     text        COLLATE "C" NOT NULL,
     aggregate_id       text        COLLATE "C" NOT NULL,
     -- The aggregate's version after the change: the order in which its events take effect.
@@ -37,7 +45,8 @@ CREATE TABLE outbox_events (
     CONSTRAINT outbox_events_headers_are_an_object CHECK (jsonb_typeof(headers) = 'object')
 );
 
--- A consumer may have applied the event already, and would never learn of a correction.
+-- An event never changes, because a consumer may have applied it already, and would never learn of
+-- the correction.
 CREATE FUNCTION outbox_events_are_immutable() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
     RAISE EXCEPTION 'outbox event % must not be changed', OLD.event_id
@@ -48,7 +57,19 @@ $$;
 CREATE TRIGGER outbox_events_are_immutable BEFORE UPDATE ON outbox_events
     FOR EACH ROW EXECUTE FUNCTION outbox_events_are_immutable();
 
--- One row for each event. The statement that inserts the event inserts it too.
+-- The statement that inserts an event also inserts its delivery. The table has no column for the
+-- state. A delivery is published if `published_at` is set, failed if `failed_at` is set, leased until
+-- `lock_until`, and otherwise pending.
+--
+--        +---------------------- the stream has lost the message -----------------------+
+--        v                                                                              |
+--     pending -------- a relay claims it --------> leased ---- the broker acks ---> published
+--      ^   ^                                        |  |                                |
+--      |   +--- the publish fails, or the lease ----+  | no retry can help,             | retention
+--      |        expires                                | or none is left                v
+--      +------------ outboxctl requeue ------------ failed                           deleted
+--
+-- A relay that uses change data capture (CDC) publishes a pending event without a lease.
 CREATE TABLE outbox_deliveries (
     event_id           uuid        PRIMARY KEY,
     -- Copied from the event, so that a claim finds its candidates in this table alone.
@@ -57,23 +78,24 @@ CREATE TABLE outbox_deliveries (
     aggregate_sequence bigint      NOT NULL,
     created_at         timestamptz NOT NULL,
 
-    -- Set after the broker's ack, together with the position that the ack names.
+    -- Both are set after the broker's ack, which names the message's position in the stream.
     published_at       timestamptz,
     stream_sequence    bigint,
     -- How often the event was requeued after the stream had lost it. It is part of the message id,
     -- because the broker may still know the earlier id and would drop the message.
     republished        int         NOT NULL DEFAULT 0,
-    -- Set when only an operator can help. It holds back the later events of the aggregate.
+    -- Set when only an operator can help. A failed event holds back the later events of its aggregate.
     failed_at          timestamptz,
-    -- All failed publishes. They set the backoff.
+    -- `retries` counts all failed publishes, and sets the backoff. `attempts` counts only those for
+    -- which the event may be at fault, so an outage of the broker never makes an event fail.
     retries            int         NOT NULL DEFAULT 0,
-    -- Those for which the event may be at fault. An outage of the broker does not count.
     attempts           int         NOT NULL DEFAULT 0,
     next_attempt_at    timestamptz NOT NULL DEFAULT now(),
     -- When next_attempt_at or lock_until was set. If it is in the future, the clock went back.
     scheduled_at       timestamptz NOT NULL DEFAULT now(),
-    -- The lease, which is no database lock: it outlives the transaction of the claim. locked_by
-    -- names the relay for people. lease_id is new for each claim, and is the fencing token.
+    -- The lease, which is no database lock, because it outlives the transaction of the claim.
+    -- `locked_by` names the relay for people. `lease_id` is new for each claim, and is the fencing
+    -- token: a relay whose lease another relay has taken over can no longer change the row.
     locked_by          text,
     lease_id           uuid,
     lock_until         timestamptz,
@@ -112,9 +134,10 @@ CREATE INDEX outbox_deliveries_published ON outbox_deliveries (published_at)
 CREATE INDEX outbox_deliveries_stream_sequences ON outbox_deliveries (stream_sequence)
     WHERE stream_sequence IS NOT NULL;
 
--- A foreign key would cost every append a lookup. Only a deletion needs the check.
+-- An event must not be deleted without its delivery. A foreign key would ensure that too, but would
+-- cost every append a lookup, whereas this trigger runs only for a deletion.
 CREATE FUNCTION outbox_events_keep_deliveries() RETURNS trigger
-LANGUAGE plpgsql SET enable_seqscan = off SET jit = off AS $$
+LANGUAGE plpgsql SET enable_seqscan = off SET jit = off SET search_path = public AS $$
 BEGIN
     IF EXISTS (SELECT FROM outbox_deliveries WHERE event_id = ANY (ARRAY(SELECT event_id FROM deleted))) THEN
         RAISE foreign_key_violation USING MESSAGE = 'an outbox event must not be deleted without its delivery';
@@ -126,7 +149,8 @@ $$;
 CREATE TRIGGER outbox_events_keep_deliveries AFTER DELETE ON outbox_events REFERENCING OLD TABLE AS deleted
     FOR EACH STATEMENT EXECUTE FUNCTION outbox_events_keep_deliveries();
 
--- The last sequence of each aggregate whose sequences the library assigns. Never cleaned.
+-- The last sequence of each aggregate whose sequences the library assigns, as with `append_next`.
+-- Retention never deletes these rows, because the aggregate would then begin at 1 again.
 CREATE TABLE outbox_sequences (
     aggregate_type text   COLLATE "C" NOT NULL,
     aggregate_id   text   COLLATE "C" NOT NULL,
@@ -135,14 +159,16 @@ CREATE TABLE outbox_sequences (
     PRIMARY KEY (aggregate_type, aggregate_id)
 );
 
--- The row lock makes the transactions of one aggregate commit in sequence order.
+-- Returns the aggregate's next sequence. The row stays locked until the caller's transaction ends,
+-- so the events of one aggregate commit in sequence order.
 CREATE FUNCTION outbox_next_sequence(aggregate_type text, aggregate_id text) RETURNS bigint LANGUAGE sql AS $$
     INSERT INTO outbox_sequences AS stored VALUES ($1, $2, 1)
     ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE SET last_sequence = stored.last_sequence + 1
     RETURNING last_sequence
 $$;
 
--- The stream that this outbox publishes to, for outbox-relay and outboxctl.
+-- The stream that this outbox publishes to. The service writes the row, so that outbox-relay and
+-- outboxctl need no setting for the stream.
 CREATE TABLE outbox_source (
     only_row       boolean PRIMARY KEY DEFAULT true,
     stream         text    NOT NULL,
@@ -180,6 +206,10 @@ $$;
 
 -- Appends one event from SQL: from psql, a trigger, or a program in any language. Call it in the
 -- transaction of the change. It returns the event's id.
+--
+-- The function has a search_path of its own, because `shop.outbox_append(…)` must write to `shop`
+-- whatever the caller's search_path is. In this file, `public` stands for the schema in which you
+-- have run the migrations.
 CREATE FUNCTION outbox_append(
     aggregate_type     text,
     -- Stored as text: a UUID, a number or a string.
@@ -194,7 +224,7 @@ CREATE FUNCTION outbox_append(
     event_version      int   DEFAULT 1,
     event_id           uuid  DEFAULT NULL
 )
-RETURNS uuid LANGUAGE plpgsql AS $$
+RETURNS uuid LANGUAGE plpgsql SET search_path = public AS $$
 DECLARE
     -- A UUIDv7: the time in milliseconds, the version, and random digits.
     id       uuid := coalesce(event_id, (
@@ -233,20 +263,15 @@ BEGIN
 END
 $$;
 
--- `shop.outbox_append(…)` must write to `shop`, whatever the caller's search_path.
-DO $$
-BEGIN
-    EXECUTE format('ALTER FUNCTION outbox_append SET search_path = %I', current_schema());
-    EXECUTE format('ALTER FUNCTION outbox_events_keep_deliveries SET search_path = %I', current_schema());
-END
-$$;
-
 ----------------------------------------------------------------------------------------------------
--- The relay's two statements on the main path. They are functions, because a function carries
--- planner settings without another round trip, also through a pooler. Without the settings:
+-- 2. The relay
+--
+-- The relay claims events, publishes them, and marks them as published. The claim and the mark are
+-- functions, because a function carries planner settings without another round trip, also through a
+-- pooler. Without the settings:
 --
 -- 1. A table is nearly empty, so PostgreSQL plans a sequential scan, and caches that plan.
--- 2. A burst adds 100,000 rows. The plan stays until autovacuum has analysed the table.
+-- 2. A burst adds 100,000 rows. The plan stays until autovacuum has analyzed the table.
 -- 3. For up to a minute, every lookup reads all of those rows.
 --
 -- JIT is off too, because a plan that cannot avoid a disabled scan looks expensive enough for it.
@@ -392,11 +417,17 @@ BEGIN
 END
 $$;
 
--- Marks events as published, unless their lease or the stream epoch has changed. Returns each with
--- its age in seconds.
+-- Marks events as published, unless their lease or the stream epoch has changed since the claim (see
+-- `outbox_stream_epoch` in part 5). Returns each marked event with its age in seconds.
+--
+-- The function forces a generic plan, so that each connection plans its statement only once.
+-- PostgreSQL's generic plan assumes that an array has ten elements, so a custom plan for an array of
+-- one element always looks cheaper, and PostgreSQL would plan the statement again on every call. In
+-- a quiet system, where events come one by one, that planning takes longer than the statement.
 CREATE FUNCTION outbox_mark_published(ids uuid[], own_lease_id uuid, stream_sequences bigint[], claim_epoch bigint)
 RETURNS TABLE (event_id uuid, seconds float8)
 LANGUAGE plpgsql SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off
+SET plan_cache_mode = force_generic_plan
 AS $$
 #variable_conflict use_column
 BEGIN
@@ -421,10 +452,8 @@ BEGIN
 END
 $$;
 
-ALTER FUNCTION outbox_mark_published SET plan_cache_mode = force_generic_plan;
-
--- Slot names are unique in a server and publication names in a database, so each outbox needs its
--- own.
+-- The names of the replication slot and the publication, for a relay that uses CDC. Slot names are
+-- unique in a server and publication names in a database, so each outbox needs its own.
 CREATE FUNCTION outbox_cdc_names(OUT schema name, OUT slot name, OUT publication name) LANGUAGE sql STABLE AS $$
     SELECT nspname,
            concat_ws('_', 'outbox', db.oid, CASE WHEN nspname <> 'public' THEN namespace.oid END),
@@ -435,43 +464,55 @@ CREATE FUNCTION outbox_cdc_names(OUT schema name, OUT slot name, OUT publication
 $$;
 
 ----------------------------------------------------------------------------------------------------
--- The inbox: what each consumer has done with the events that it was sent. It is written in the
--- transaction of the effect, which is what makes a second delivery harmless.
+-- 3. The inbox
+--
+-- The inbox records what each consumer has done with the events that it was sent. An event is
+-- recorded in the transaction of its effect, which is what makes a second delivery harmless.
+--
+-- In all of these tables, `consumer` is the name of the subscription, and `source` names the service
+-- that has produced the event.
 
+-- The events that have taken effect. Retention deletes the old rows.
 CREATE TABLE processed_events (
     consumer           text        NOT NULL,
     event_id           uuid        NOT NULL,
     processed_at       timestamptz NOT NULL DEFAULT now(),
-    -- The sequence that the event took, so that another event under it is a conflict and not a
-    -- duplicate. NULL for a conflicting event that an operator discarded.
+    -- The aggregate and the sequence of the event. If another event arrives with the same sequence,
+    -- that event is a conflict and not a duplicate. These columns are NULL for a conflicting event
+    -- that an operator has discarded.
     source             text,
     aggregate_type     text        COLLATE "C",
     aggregate_id       text        COLLATE "C",
     aggregate_sequence bigint,
-    -- Shows that the message was consumed before the stream removed it.
+    -- The message's position in the stream. When the stream no longer has the message, this column
+    -- shows the reconciler that the message was consumed in time.
     stream_sequence    bigint,
+    -- True if the subscription had no handler for the event's type, so that the event only took its
+    -- sequence. You may add the handler later, and an operator could then no longer tell.
+    is_skipped         boolean     NOT NULL DEFAULT false,
 
     PRIMARY KEY (event_id, consumer)
 );
-
--- True if the subscription had no handler for the event's type, so that the event only took its
--- sequence. A later release may add the handler, and an operator could then no longer tell.
-ALTER TABLE processed_events ADD COLUMN is_skipped boolean NOT NULL DEFAULT false;
 
 CREATE INDEX processed_events_of_aggregate ON processed_events (aggregate_id, aggregate_sequence);
 
 -- For retention.
 CREATE INDEX processed_events_oldest ON processed_events (processed_at);
 
--- The last event of each aggregate that took effect. Its row is also the aggregate's lock. It is
--- never deleted: retention removes old ids, and a later duplicate is recognised by its sequence.
+-- The last event of each aggregate that has taken effect. If `last_sequence` is 2 for order 42, then
+-- event 3 is next, event 4 must wait, and event 2 is a duplicate. The row is also the aggregate's
+-- lock.
+--
+-- An aggregate's row is never deleted, because it still catches a late duplicate after retention has
+-- deleted the event's row in `processed_events`.
 CREATE TABLE inbox_sequences (
     consumer        text   NOT NULL,
     source          text   NOT NULL,
     aggregate_type  text   COLLATE "C" NOT NULL,
     aggregate_id    text   COLLATE "C" NOT NULL,
     last_sequence   bigint NOT NULL,
-    -- That event's id, and when its producer appended it. They expose a conflict after retention.
+    -- That event's id, and when its producer appended it. They tell a conflict from a duplicate when
+    -- `processed_events` no longer has the event.
     last_event_id   uuid,
     last_event_time timestamptz,
     -- An operator has erased the events up to this one, so a rebuild starts after it.
@@ -482,13 +523,15 @@ CREATE TABLE inbox_sequences (
 )
 WITH (fillfactor = 80);
 
--- Events that must wait. If the broker held them, its limit of unacknowledged messages would fill
--- up, and stop every aggregate. An event is in one of three states:
+-- The events that must wait. If the broker held them, its limit of unacknowledged messages would fill
+-- up, and stop every aggregate. The column `reason` is the state, and says what the event waits for:
+-- an earlier event of its aggregate (gap), its first attempt (ready), or its next attempt (retry). An
+-- event can be parked in any of these states.
 --
---   reason  it waits for                         next_attempt_at
---   gap     an earlier event of its aggregate    NULL, so that no poll ever reads it
---   ready   its first attempt                    when it is due, or the end of its lease
---   retry   its next attempt, after a failure    the same
+--     gap --- its predecessor takes effect ---> ready --- it fails ---> retry <---+ it fails again
+--                                                 |                      |  +-----+
+--                                                 +------> deleted <-----+
+--                                          it takes effect, or becomes a dead letter
 CREATE TABLE parked_events (
     consumer               text        NOT NULL,
     event_id               uuid        NOT NULL,
@@ -499,19 +542,23 @@ CREATE TABLE parked_events (
     -- These two select the handler.
     event_type             text        NOT NULL,
     event_version          bigint      NOT NULL DEFAULT 1,
+
     -- The message as it arrived.
     stream_sequence        bigint,
     subject                text        NOT NULL,
     headers                jsonb       NOT NULL,
     payload                bytea       NOT NULL,
+
     reason                 text        NOT NULL,
     -- All failures, and those among them that count towards a dead letter.
     failures               int         NOT NULL DEFAULT 0,
     attempts               int         NOT NULL DEFAULT 0,
+    -- When the event is due, or when its lease ends. NULL behind a gap, so that no poll ever reads
+    -- an event that cannot be applied yet.
     next_attempt_at        timestamptz,
     -- When next_attempt_at was set. If it is in the future, the clock went back.
     scheduled_at           timestamptz NOT NULL DEFAULT now(),
-    -- The instance that has the event in flight. Only that one renews the lease.
+    -- Set while an instance has the event in flight. Only that instance renews the lease.
     lease_id               uuid,
     -- For a gap: the previous event is neither parked nor a dead letter. It is stored so that a
     -- gauge finds the few real gaps without reading all events that wait behind a retry.
@@ -524,18 +571,21 @@ CREATE TABLE parked_events (
     CONSTRAINT parked_events_attempts_are_not_negative CHECK (attempts >= 0)
 );
 
--- One range of this index is one queue of the parked loop, which therefore never reads past events
--- that it cannot take.
+-- The parked loop retries events from *queues*. A queue holds the events of one type and version
+-- that have failed equally often, and is one range of this index. So the loop never reads past
+-- events that it cannot take.
 CREATE INDEX parked_events_queues
     ON parked_events (consumer, event_type, event_version, failures, next_attempt_at)
     WHERE next_attempt_at IS NOT NULL;
 
+-- Finds the events that were scheduled before the clock went back.
 CREATE INDEX parked_events_scheduled ON parked_events (scheduled_at);
 
+-- Finds an event's predecessor and its successor.
 CREATE INDEX parked_events_of_aggregate ON parked_events (aggregate_id, aggregate_sequence);
 
+-- These two are for the gauges.
 CREATE INDEX parked_events_by_reason ON parked_events (consumer, reason, parked_at);
-
 CREATE INDEX parked_events_after_gap ON parked_events (consumer, parked_at)
     WHERE is_predecessor_missing;
 
@@ -569,303 +619,20 @@ CREATE UNIQUE INDEX dead_letters_one_per_message
 
 CREATE INDEX dead_letters_of_aggregate ON dead_letters (aggregate_id, aggregate_sequence);
 
--- What each running release consumes. Two releases run side by side in every deploy and rollback.
--- Each has its own row for a subscription, and keeps it alive with a heartbeat.
-CREATE TABLE inbox_subscriptions (
-    consumer           text        NOT NULL,
-    stream             text        NOT NULL,
-    -- A hash of the columns below. Releases that declare the same share a row.
-    declaration        text        NOT NULL DEFAULT '',
-    filter             text        NOT NULL DEFAULT '>',
-    is_ordered         boolean     NOT NULL DEFAULT true,
-    -- NULL for the beginning.
-    start_time         timestamptz,
-    has_external_calls boolean     NOT NULL DEFAULT false,
-    projection_tables  text[]      NOT NULL DEFAULT '{}',
-    -- Event types with their versions, such as 'OrderCreated v1'.
-    handlers           text[]      NOT NULL DEFAULT '{}',
-    -- The first and the last heartbeat of an unbroken series.
-    running_since      timestamptz NOT NULL DEFAULT now(),
-    heartbeat_at       timestamptz NOT NULL DEFAULT now(),
+-- The next three functions carry planner settings for the reason that part 2 gives. The inbox must
+-- not change those of a handler's whole transaction, because your own statements run there too.
+-- A function's SET clause ends when the function returns, so your statements never see it.
 
-    PRIMARY KEY (consumer, stream, declaration)
-);
-
--- When a subscription that starts "now" first ran.
-CREATE TABLE inbox_starts (
-    consumer   text        PRIMARY KEY,
-    start_time timestamptz NOT NULL
-);
-
--- Messages that a service has scheduled for itself. A row stays until its handler commits, so that
--- it can still be cancelled.
-CREATE TABLE inbox_timeouts (
-    event_type text        NOT NULL,
-    key        text        COLLATE "C" NOT NULL,
-    event_id   uuid        PRIMARY KEY,
-    due_at     timestamptz NOT NULL,
-    -- NULL once the message has moved to parked_events.
-    headers    jsonb,
-    payload    bytea,
-    -- Its external call has started, so the other system may have acted. It can no longer be
-    -- cancelled or replaced, and frees its key for the next timeout.
-    is_started boolean     NOT NULL DEFAULT false
-);
-
-CREATE UNIQUE INDEX inbox_timeouts_one_per_key ON inbox_timeouts (key, event_type)
-    WHERE NOT is_started;
-
-CREATE INDEX inbox_timeouts_due ON inbox_timeouts (due_at) WHERE payload IS NOT NULL;
-
--- A projection that outboxctl has emptied, until its service has applied the stream again.
-CREATE TABLE inbox_rebuilds (
-    consumer      text   PRIMARY KEY,
-    -- Fences the progress of an earlier rebuild.
-    rebuild_id    uuid   NOT NULL DEFAULT gen_random_uuid(),
-    next_sequence bigint NOT NULL
-);
-
-----------------------------------------------------------------------------------------------------
--- Recovery from data loss: the broker or a database comes back without something that it had
--- acknowledged.
-
--- An incident stays on record after its repair.
-CREATE TABLE data_loss_incidents (
-    incident_id    uuid        PRIMARY KEY,
-    -- See IncidentKind in outbox-core.
-    kind           text        NOT NULL,
-    stream         text        NOT NULL,
-    -- The part of the stream that the loss concerns.
-    first_sequence bigint      NOT NULL,
-    last_sequence  bigint      NOT NULL,
-    events         bigint      NOT NULL,
-    -- The subscriptions that lack events. Empty if the incident concerns the whole stream.
-    subscriptions  text[]      NOT NULL DEFAULT '{}',
-    noticed_at     timestamptz NOT NULL DEFAULT now(),
-    -- NULL while the loss is open: a program still repairs it, or an operator must decide.
-    resolved_at    timestamptz,
-
-    CONSTRAINT data_loss_incidents_sequences_are_a_range CHECK (first_sequence <= last_sequence),
-    CONSTRAINT data_loss_incidents_events_are_not_negative CHECK (events >= 0)
-);
-
--- All instances of a service notice the same loss, and record it once.
-CREATE UNIQUE INDEX data_loss_incidents_one_open ON data_loss_incidents (kind, stream) WHERE resolved_at IS NULL;
-
--- Changes whenever the database may have been restored: the server restarted, another database took
--- this name, or a dump replaced the tables.
-CREATE FUNCTION database_epoch() RETURNS text LANGUAGE plpgsql STABLE AS $$
-BEGIN
-    RETURN (SELECT format('%s %s %s', extract(epoch FROM pg_postmaster_start_time()), oid, to_regclass('outbox_events')::oid)
-            FROM pg_database WHERE datname = current_database());
-END
-$$;
-
--- Up to where a stream and this database are known to be consistent. A restore rolls the
--- checkpoints back too.
-CREATE TABLE stream_checkpoints (
-    -- The durable consumer; empty for the stream of this database's own outbox.
-    reader      text        NOT NULL,
-    stream      text        NOT NULL,
-    sequence    bigint      NOT NULL,
-    -- The broker's timestamp of this message. Another timestamp means that the stream was truncated
-    -- or replaced.
-    stored_at   timestamptz,
-    epoch       text        NOT NULL,
-    recorded_at timestamptz NOT NULL DEFAULT now(),
-
-    PRIMARY KEY (reader, stream, sequence),
-    CONSTRAINT stream_checkpoints_are_not_negative CHECK (sequence >= 0)
-);
-
--- Events that a restore lost and the reconciler backfilled from the stream.
-CREATE TABLE recovered_events (
-    event_id    uuid        PRIMARY KEY,
-    found_at    timestamptz NOT NULL DEFAULT now(),
-    -- NULL while the business rows lack the change. Set when a handler repeats it, or by an
-    -- operator.
-    resolved_at timestamptz
-);
-
-CREATE INDEX recovered_events_open ON recovered_events (event_id) WHERE resolved_at IS NULL;
-
--- A relay marks events only in the epoch of its claim: an older ack may be for a message that the
--- stream has lost.
-CREATE TABLE outbox_stream_epoch (
-    only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
-    epoch    bigint  NOT NULL DEFAULT 0
-);
-
-INSERT INTO outbox_stream_epoch DEFAULT VALUES;
-
--- What is gone for a good reason. A table of its own, so that retention never waits for a relay.
-CREATE TABLE outbox_retention_watermark (
-    only_row        boolean     PRIMARY KEY DEFAULT true CHECK (only_row),
-    -- The highest stream sequence that retention has deleted from the outbox.
-    stream_sequence bigint      NOT NULL DEFAULT 0,
-    -- Events that were published before this time may have expired from the stream. Without it,
-    -- they would look purged as soon as an administrator extends the stream's max_age.
-    expired_before  timestamptz NOT NULL DEFAULT '-infinity'
-);
-
-INSERT INTO outbox_retention_watermark DEFAULT VALUES;
-
--- The last database epoch in which the outbox was compared with its stream. NULL until a reconciler
--- has run.
-CREATE TABLE outbox_reconciled_epoch (
-    only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
-    epoch    text
-);
-
-ALTER TABLE outbox_reconciled_epoch
-    -- The last epoch in which a reconciler has read the stream to its end, and when. The column
-    -- `epoch` says less, because a reconciler also sets that column when the broker is unavailable.
-    ADD compared_epoch text,
-    ADD compared_at    timestamptz,
-    -- Until this time, a relay may still publish an event that it had claimed before the epoch began.
-    ADD scan_until     timestamptz,
-    -- The application's choice: see LossScope in outbox-core.
-    ADD loss_blocks_all_writes boolean NOT NULL DEFAULT false;
-
--- The one row of outbox_reconciled_epoch holds the state of the write barrier for every process.
--- Its column `epoch` is the epoch in which all writes are allowed.
-ALTER TABLE outbox_reconciled_epoch
-    -- The epoch whose comparison waits for the broker, and since when it has made no progress.
-    ADD waiting_epoch text,
-    ADD waiting_since timestamptz,
-    -- The service has repairers. A separate relay has none, so it must leave the last step to the
-    -- service.
-    ADD has_repairers boolean NOT NULL DEFAULT false;
-
-INSERT INTO outbox_reconciled_epoch DEFAULT VALUES;
-
--- The parked events whose predecessor is missing for no known reason.
-CREATE VIEW inbox_gaps WITH (security_invoker) AS
-SELECT consumer, source, aggregate_type, aggregate_id, aggregate_sequence, parked_at
-FROM parked_events event
-WHERE is_predecessor_missing
-  AND parked_at < now() - interval '10 seconds'
-  -- Beyond the checkpoint, the predecessor may be in flight, however long its call has waited for a
-  -- slot.
-  AND NOT EXISTS (
-      SELECT FROM stream_checkpoints WHERE reader = event.consumer HAVING max(sequence) < event.stream_sequence
-  )
-  -- A rebuild is about to deliver it.
-  AND consumer NOT IN (SELECT consumer FROM inbox_rebuilds);
-
-----------------------------------------------------------------------------------------------------
--- The audit log: what operators have done to this outbox and inbox through outboxctl. Retention
--- does not apply to it.
-
-CREATE TABLE operator_actions (
-    action_id     uuid        PRIMARY KEY,
-    -- The name that the client has sent, which nothing verifies, and the role that has logged in.
-    operator      text        NOT NULL,
-    database_user text        NOT NULL DEFAULT session_user,
-    started_at    timestamptz NOT NULL DEFAULT now(),
-    -- NULL while the command runs, and for ever if it was killed. details then has its progress.
-    ended_at      timestamptz,
-    -- Such as 'requeue'.
-    command       text        NOT NULL,
-    event_count   bigint      NOT NULL DEFAULT 0,
-    -- The request, and what it has changed. It has the whole message of a discarded event.
-    details       jsonb       NOT NULL,
-
-    CONSTRAINT operator_actions_event_count_is_not_negative CHECK (event_count >= 0),
-    CONSTRAINT operator_actions_details_are_an_object CHECK (jsonb_typeof(details) = 'object')
-);
-
-CREATE INDEX operator_actions_newest ON operator_actions (started_at);
-
--- When a consumer first saw each database epoch. The epoch changes when the database restarts or is
--- restored: see database_epoch().
+-- Returns the inbox state of each event, in the order of the arrays. It takes no lock.
 --
--- A restore removes the rows that a handler has committed since the backup, including its records
--- of external calls. Every event that those calls were made for is older than the restore. So an
--- event that is older than first_seen_at of the current epoch may have been handled before, even if
--- the database shows no trace of that. `Received::earlier_calls` gives a handler this answer.
-CREATE TABLE inbox_epochs (
-    epoch         text        PRIMARY KEY DEFAULT database_epoch(),
-    first_seen_at timestamptz NOT NULL DEFAULT now()
-);
-
-INSERT INTO inbox_epochs DEFAULT VALUES;
-
-----------------------------------------------------------------------------------------------------
--- The library's statements in a handler's transaction ask for their indexes themselves, because the
--- transaction has your application's planner settings.
---
--- A statement needs that help after a quiet time. PostgreSQL then has a cached plan that scans the
--- small table, and keeps the plan during a burst of events until autovacuum analyzes the table again.
--- A function's SET clause ends when the function returns, so your own statements never see it.
-
--- Returns true if the consumer has seen an event of this aggregate.
-CREATE FUNCTION inbox_has_aggregate(consumer_name text, source_name text, type text, key text)
-RETURNS boolean LANGUAGE plpgsql STABLE SET enable_seqscan = off SET jit = off AS $$
-BEGIN
-    RETURN EXISTS (
-        SELECT FROM inbox_sequences
-        WHERE (consumer, source, aggregate_type, aggregate_id) = (consumer_name, source_name, type, key)
-    );
-END
-$$;
-
--- The event of this aggregate and sequence, or no row.
-CREATE FUNCTION outbox_event_at(type text, key text, sequence bigint)
-RETURNS SETOF outbox_events LANGUAGE plpgsql STABLE ROWS 1 SET enable_seqscan = off SET jit = off AS $$
-BEGIN
-    RETURN QUERY
-    SELECT * FROM outbox_events WHERE (aggregate_type, aggregate_id, aggregate_sequence) = (type, key, sequence);
-END
-$$;
-
-----------------------------------------------------------------------------------------------------
--- A loss blocks only the aggregates that it touched, and a process that starts is no new epoch.
-
--- Fails if another event has the sequence of one of these events. The error tells a lost change,
--- for which the caller should retry later, from a mistake in the application.
-CREATE FUNCTION outbox_ensure_sequences_are_free(ids uuid[], types text[], keys text[], sequences bigint[])
-RETURNS void LANGUAGE plpgsql AS $$
-DECLARE
-    taken record;
-BEGIN
-    SELECT event.*, EXISTS (SELECT FROM recovered_events WHERE event_id = holder.event_id AND resolved_at IS NULL) AS is_lost
-    INTO taken
-    FROM unnest(ids, types, keys, sequences) AS event (id, type, key, sequence)
-    CROSS JOIN outbox_event_at(event.type, event.key, event.sequence) AS holder
-    WHERE holder.event_id <> event.id;
-    IF NOT FOUND THEN
-        RETURN;
-    END IF;
-    IF taken.is_lost THEN
-        RAISE SQLSTATE 'OB002'
-            USING MESSAGE = format('the database has lost published changes of %s %s: see outboxctl incidents list', taken.type, taken.key);
-    END IF;
-    RAISE unique_violation
-        USING MESSAGE = format('%s %s already has an event with sequence %s', taken.type, taken.key, taken.sequence),
-              CONSTRAINT = 'outbox_events_one_event_per_version', TABLE = 'outbox_events';
-END
-$$;
-
-----------------------------------------------------------------------------------------------------
--- Three functions of the main path now plan their statements once for each connection, and not once
--- for each event.
---
--- Their statements take arrays. PostgreSQL's generic plan assumes that an array has ten elements, so
--- a custom plan for an array of one element always looks cheaper, and PostgreSQL plans the statement
--- again on every call. In a quiet system, where events come one by one, that planning took longer
--- than the statements themselves.
---
--- A plan that is kept must stay good while its table grows. So the two inbox functions now write
--- `(consumer = consumer_name) IS TRUE`, a condition that no index can serve. Without `IS TRUE`:
+-- Like `outbox_mark_published`, this function and the next keep one generic plan, and that plan must
+-- stay good while its table grows. So both write `(consumer = consumer_name) IS TRUE`, a condition
+-- that no index can serve. Without `IS TRUE`:
 --
 -- 1. parked_events is empty, so all its indexes look equally cheap. PostgreSQL picks the index
 --    parked_events_by_reason, which begins with the consumer, and not the primary key.
 -- 2. An outage parks 100,000 events.
 -- 3. Until autovacuum has analyzed the table, every event reads all of those rows.
-
--- The inbox state of each event, in the order of the arrays. It takes no lock. It is a function
--- for its planner settings: see the relay's migration.
 CREATE FUNCTION inbox_load(
     consumer_name text, ids uuid[], sources text[], types text[], keys text[], sequences bigint[], handler_keys text[]
 )
@@ -904,7 +671,7 @@ $$;
 -- Deletes the parked copies of these events, and wakes their successors. Returns true if there is a
 -- successor.
 --
--- Nothing else wakes an event behind a gap, so this must miss none:
+-- No poll looks at an event behind a gap, so this function must miss none:
 -- * The caller holds the locks on the aggregates. A successor is either parked already, or it waits
 --   for the lock and then sees that it is next.
 -- * A function takes a new snapshot, so it sees a successor that was parked while its caller waited
@@ -934,10 +701,134 @@ BEGIN
 END
 $$;
 
+-- Returns true if the consumer has seen an event of this aggregate.
+CREATE FUNCTION inbox_has_aggregate(consumer_name text, source_name text, type text, key text)
+RETURNS boolean LANGUAGE plpgsql STABLE SET enable_seqscan = off SET jit = off AS $$
+BEGIN
+    RETURN EXISTS (
+        SELECT FROM inbox_sequences
+        WHERE (consumer, source, aggregate_type, aggregate_id) = (consumer_name, source_name, type, key)
+    );
+END
+$$;
+
 ----------------------------------------------------------------------------------------------------
--- One rule for a new database epoch: until the outbox is compared with its stream and each repair
--- has been tried, only new aggregates may be written. If the broker stays away for 30 seconds, all
--- writes go on.
+-- 4. Subscriptions
+
+-- What each running release of a service consumes. Two releases run side by side in every deploy and
+-- rollback, and an instance must not skip an event that only the other release can handle. So each
+-- release has its own row for a subscription, and keeps the row alive with a heartbeat.
+CREATE TABLE inbox_subscriptions (
+    consumer           text        NOT NULL,
+    stream             text        NOT NULL,
+    -- A hash of the columns from `filter` to `handlers`. Releases that declare the same share a row.
+    declaration        text        NOT NULL DEFAULT '',
+    filter             text        NOT NULL DEFAULT '>',
+    is_ordered         boolean     NOT NULL DEFAULT true,
+    -- NULL if the subscription starts at the beginning of the stream.
+    start_time         timestamptz,
+    has_external_calls boolean     NOT NULL DEFAULT false,
+    projection_tables  text[]      NOT NULL DEFAULT '{}',
+    -- Event types with their versions, such as 'OrderCreated v1'.
+    handlers           text[]      NOT NULL DEFAULT '{}',
+    -- The first and the last heartbeat of an unbroken series.
+    running_since      timestamptz NOT NULL DEFAULT now(),
+    heartbeat_at       timestamptz NOT NULL DEFAULT now(),
+
+    PRIMARY KEY (consumer, stream, declaration)
+);
+
+-- When a subscription with `Start::Now` first ran. Without this row, each restart would move its
+-- start forward.
+CREATE TABLE inbox_starts (
+    consumer   text        PRIMARY KEY,
+    start_time timestamptz NOT NULL
+);
+
+-- A projection that `outboxctl rebuild` has emptied. The row stays until the service has applied the
+-- stream again.
+CREATE TABLE inbox_rebuilds (
+    consumer      text   PRIMARY KEY,
+    -- New for each rebuild, so that an instance which is still busy with an earlier rebuild cannot
+    -- record its progress here.
+    rebuild_id    uuid   NOT NULL DEFAULT gen_random_uuid(),
+    -- The stream sequence at which the rebuild goes on.
+    next_sequence bigint NOT NULL
+);
+
+-- The messages that a service has scheduled for itself. When a timeout is due, its message moves to
+-- `parked_events`, so that it gets the same retries as an event. Its row stays here until its handler
+-- commits, so that the timeout can still be cancelled.
+--
+--     scheduled --- it is due ---> parked --- its external call starts ---> started
+--         |                          |                                         |
+--         | cancelled                | cancelled, or handled                   | handled
+--         +---------------------> deleted <------------------------------------+
+CREATE TABLE inbox_timeouts (
+    event_type text        NOT NULL,
+    -- What the timeout is about, such as the id of a reservation.
+    key        text        COLLATE "C" NOT NULL,
+    event_id   uuid        PRIMARY KEY,
+    due_at     timestamptz NOT NULL,
+    -- Both are NULL once the message has moved to parked_events.
+    headers    jsonb,
+    payload    bytea,
+    -- The external call has started, so the other system may have acted. The timeout can no longer
+    -- be cancelled or replaced, and frees its key for the next timeout.
+    is_started boolean     NOT NULL DEFAULT false
+);
+
+-- A new timeout replaces the one that has the same key and type.
+CREATE UNIQUE INDEX inbox_timeouts_one_per_key ON inbox_timeouts (key, event_type)
+    WHERE NOT is_started;
+
+CREATE INDEX inbox_timeouts_due ON inbox_timeouts (due_at) WHERE payload IS NOT NULL;
+
+----------------------------------------------------------------------------------------------------
+-- 5. Recovery
+--
+-- A broker or a database can come back without something that it had acknowledged. The reconciler
+-- finds such a loss by comparing the database with its streams.
+
+-- Returns the *database epoch*, a value that changes whenever the database may have been restored:
+-- the server has restarted, another database has taken this name, or a dump has replaced the tables.
+CREATE FUNCTION database_epoch() RETURNS text LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    RETURN (SELECT format('%s %s %s', extract(epoch FROM pg_postmaster_start_time()), oid, to_regclass('outbox_events')::oid)
+            FROM pg_database WHERE datname = current_database());
+END
+$$;
+
+-- The state of the write barrier, in one row on which all processes agree. A new database epoch
+-- closes the barrier, which means that only new aggregates may be written until `epoch` has caught
+-- up with database_epoch():
+--
+--     closed --- the outbox is compared ---> compared --- each repair was tried ---> open
+--        |       with its stream                                                      ^
+--        +-------------------- the broker stays away for 30 seconds ------------------+
+CREATE TABLE outbox_reconciled_epoch (
+    only_row               boolean     PRIMARY KEY DEFAULT true CHECK (only_row),
+    -- The epoch in which the barrier is open. In a new database the column is NULL, which lets all
+    -- writes pass until a reconciler starts.
+    epoch                  text,
+    -- The last epoch in which a reconciler has read the stream to its end, and when it did so.
+    compared_epoch         text,
+    compared_at            timestamptz,
+    -- Until this time, a relay may still publish an event that it had claimed before the epoch
+    -- began, so the reconciler goes on reading the stream.
+    scan_until             timestamptz,
+    -- The epoch whose comparison waits for the broker, and since when it has made no progress.
+    waiting_epoch          text,
+    waiting_since          timestamptz,
+    -- True if the service has chosen `LossScope::AllWrites`. Otherwise a loss stops only the
+    -- aggregates that it touched.
+    loss_blocks_all_writes boolean     NOT NULL DEFAULT false,
+    -- True if the service has repairers. A separate relay has none, so after a loss it must leave
+    -- the last step to the service.
+    has_repairers          boolean     NOT NULL DEFAULT false
+);
+
+INSERT INTO outbox_reconciled_epoch DEFAULT VALUES;
 
 -- The write barrier, which runs in every transaction that appends or consumes. Without it:
 --
@@ -991,7 +882,7 @@ $$;
 --
 -- So only two appends wait, and the others fail at once.
 --
--- Only release 0.2.0 passes arguments. It waits by itself if it passes an epoch.
+-- Both arguments are unused.
 CREATE FUNCTION outbox_write_barrier(reconciled_epoch text DEFAULT NULL, is_handler boolean DEFAULT false)
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
@@ -1015,3 +906,168 @@ BEGIN
     PERFORM outbox_check_write(CASE WHEN is_handler THEN 'handler' ELSE 'application' END);
 END
 $$;
+
+-- The events that a restore has lost, and that the reconciler has copied from the stream back into
+-- the outbox.
+CREATE TABLE recovered_events (
+    event_id    uuid        PRIMARY KEY,
+    found_at    timestamptz NOT NULL DEFAULT now(),
+    -- NULL while the business rows lack the event's change. Set when a handler or a repairer has made
+    -- the change again, or when an operator has resolved the incident.
+    resolved_at timestamptz
+);
+
+CREATE INDEX recovered_events_open ON recovered_events (event_id) WHERE resolved_at IS NULL;
+
+-- Returns the event of this aggregate and sequence, or no row. It can run in a handler's transaction,
+-- so it carries its own planner settings, like the functions of the inbox.
+CREATE FUNCTION outbox_event_at(type text, key text, sequence bigint)
+RETURNS SETOF outbox_events LANGUAGE plpgsql STABLE ROWS 1 SET enable_seqscan = off SET jit = off AS $$
+BEGIN
+    RETURN QUERY
+    SELECT * FROM outbox_events WHERE (aggregate_type, aggregate_id, aggregate_sequence) = (type, key, sequence);
+END
+$$;
+
+-- Fails if another event has the sequence of one of these events. The error tells you whether a
+-- restore has lost a change, so that you should retry later, or whether your application has used a
+-- sequence twice.
+CREATE FUNCTION outbox_ensure_sequences_are_free(ids uuid[], types text[], keys text[], sequences bigint[])
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    taken record;
+BEGIN
+    SELECT event.*, EXISTS (SELECT FROM recovered_events WHERE event_id = holder.event_id AND resolved_at IS NULL) AS is_lost
+    INTO taken
+    FROM unnest(ids, types, keys, sequences) AS event (id, type, key, sequence)
+    CROSS JOIN outbox_event_at(event.type, event.key, event.sequence) AS holder
+    WHERE holder.event_id <> event.id;
+    IF NOT FOUND THEN
+        RETURN;
+    END IF;
+    IF taken.is_lost THEN
+        RAISE SQLSTATE 'OB002'
+            USING MESSAGE = format('the database has lost published changes of %s %s: see outboxctl incidents list', taken.type, taken.key);
+    END IF;
+    RAISE unique_violation
+        USING MESSAGE = format('%s %s already has an event with sequence %s', taken.type, taken.key, taken.sequence),
+              CONSTRAINT = 'outbox_events_one_event_per_version', TABLE = 'outbox_events';
+END
+$$;
+
+-- Up to which message a stream and this database are known to be consistent. A restore rolls the
+-- checkpoints back together with the data, so they stay true.
+CREATE TABLE stream_checkpoints (
+    -- The durable consumer; empty for the stream of this database's own outbox.
+    reader      text        NOT NULL,
+    stream      text        NOT NULL,
+    sequence    bigint      NOT NULL,
+    -- When the broker stored this message. If the message has another timestamp later, the stream
+    -- was truncated or replaced.
+    stored_at   timestamptz,
+    -- The database epoch in which the checkpoint was recorded.
+    epoch       text        NOT NULL,
+    recorded_at timestamptz NOT NULL DEFAULT now(),
+
+    PRIMARY KEY (reader, stream, sequence),
+    CONSTRAINT stream_checkpoints_are_not_negative CHECK (sequence >= 0)
+);
+
+-- The *stream epoch*, which the reconciler raises whenever the stream may have lost messages. A relay
+-- marks events only in the epoch of its claim, because an older ack may be for a message that is gone.
+CREATE TABLE outbox_stream_epoch (
+    only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
+    epoch    bigint  NOT NULL DEFAULT 0
+);
+
+INSERT INTO outbox_stream_epoch DEFAULT VALUES;
+
+-- Which events are gone for a good reason, and not because of a loss. This is a table of its own, so
+-- that retention never waits for a relay's lock on the stream epoch.
+CREATE TABLE outbox_retention_watermark (
+    only_row        boolean     PRIMARY KEY DEFAULT true CHECK (only_row),
+    -- The highest stream sequence that retention has deleted from the outbox.
+    stream_sequence bigint      NOT NULL DEFAULT 0,
+    -- Events that were published before this time may have expired from the stream. Without this
+    -- column, they would look purged as soon as an administrator extends the stream's max_age.
+    expired_before  timestamptz NOT NULL DEFAULT '-infinity'
+);
+
+INSERT INTO outbox_retention_watermark DEFAULT VALUES;
+
+-- When a consumer first saw each database epoch.
+--
+-- A restore removes the rows that a handler has committed since the backup, including its records
+-- of external calls. Every event that those calls were made for is older than the restore. So an
+-- event that is older than first_seen_at of the current epoch may have been handled before, even if
+-- the database shows no trace of that. `Received::earlier_calls` gives a handler this answer.
+CREATE TABLE inbox_epochs (
+    epoch         text        PRIMARY KEY DEFAULT database_epoch(),
+    first_seen_at timestamptz NOT NULL DEFAULT now()
+);
+
+INSERT INTO inbox_epochs DEFAULT VALUES;
+
+----------------------------------------------------------------------------------------------------
+-- 6. Operators
+
+-- The losses that the reconciler has found, which `outboxctl incidents` shows. An incident stays on
+-- record after its repair.
+CREATE TABLE data_loss_incidents (
+    incident_id    uuid        PRIMARY KEY,
+    -- See IncidentKind in outbox-core.
+    kind           text        NOT NULL,
+    stream         text        NOT NULL,
+    -- The part of the stream that the loss concerns.
+    first_sequence bigint      NOT NULL,
+    last_sequence  bigint      NOT NULL,
+    events         bigint      NOT NULL,
+    -- The subscriptions that lack events. Empty if the incident concerns the whole stream.
+    subscriptions  text[]      NOT NULL DEFAULT '{}',
+    noticed_at     timestamptz NOT NULL DEFAULT now(),
+    -- NULL while the loss is open: a program still repairs it, or an operator must decide.
+    resolved_at    timestamptz,
+
+    CONSTRAINT data_loss_incidents_sequences_are_a_range CHECK (first_sequence <= last_sequence),
+    CONSTRAINT data_loss_incidents_events_are_not_negative CHECK (events >= 0)
+);
+
+-- All instances of a service notice the same loss, and record it once.
+CREATE UNIQUE INDEX data_loss_incidents_one_open ON data_loss_incidents (kind, stream) WHERE resolved_at IS NULL;
+
+-- The parked events whose predecessor is missing for no known reason. `outboxctl status` lists them,
+-- and the gauge of the same name counts them.
+CREATE VIEW inbox_gaps WITH (security_invoker) AS
+SELECT consumer, source, aggregate_type, aggregate_id, aggregate_sequence, parked_at
+FROM parked_events event
+WHERE is_predecessor_missing
+  AND parked_at < now() - interval '10 seconds'
+  -- Beyond the checkpoint, the predecessor may be in flight, however long its call has waited for a
+  -- slot.
+  AND NOT EXISTS (
+      SELECT FROM stream_checkpoints WHERE reader = event.consumer HAVING max(sequence) < event.stream_sequence
+  )
+  -- A rebuild is about to deliver it.
+  AND consumer NOT IN (SELECT consumer FROM inbox_rebuilds);
+
+-- The audit log: what operators have done to this outbox and inbox through outboxctl. Retention
+-- does not apply to it.
+CREATE TABLE operator_actions (
+    action_id     uuid        PRIMARY KEY,
+    -- The name that the client has sent, which nothing verifies, and the role that has logged in.
+    operator      text        NOT NULL,
+    database_user text        NOT NULL DEFAULT session_user,
+    started_at    timestamptz NOT NULL DEFAULT now(),
+    -- NULL while the command runs, and for ever if it was killed. details then has its progress.
+    ended_at      timestamptz,
+    -- Such as 'requeue'.
+    command       text        NOT NULL,
+    event_count   bigint      NOT NULL DEFAULT 0,
+    -- The request, and what it has changed. It has the whole message of a discarded event.
+    details       jsonb       NOT NULL,
+
+    CONSTRAINT operator_actions_event_count_is_not_negative CHECK (event_count >= 0),
+    CONSTRAINT operator_actions_details_are_an_object CHECK (jsonb_typeof(details) = 'object')
+);
+
+CREATE INDEX operator_actions_newest ON operator_actions (started_at);

@@ -13,6 +13,5 @@ mod readme;
 mod recovery;
 mod relay;
 mod runtime;
-mod schema;
 mod support;
 mod wire;

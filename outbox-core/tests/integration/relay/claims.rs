@@ -136,10 +136,10 @@ async fn a_claim_of_large_events_takes_only_some_of_them_into_memory() {
 async fn the_claim_runs_in_psql_as_its_comment_says() {
     let outbox = TestOutbox::new().await;
     let id = outbox.append(Uuid::now_v7(), 1).await;
-    let claim = include_str!("../../../migrations/0002_relay.sql");
-    let sql = claim
+    let sql = include_str!("../../../schema.sql")
         .lines()
-        .find_map(|line| line.strip_prefix("--     "))
+        .filter_map(|line| line.strip_prefix("--     "))
+        .find(|example| example.contains("outbox_claim"))
         .unwrap();
     let rows = sqlx::raw_sql(sql).fetch_all(&outbox.db).await.unwrap();
     assert_eq!(sqlx::Row::get::<Uuid, _>(&rows[0], "event_id"), id);

@@ -7,6 +7,7 @@ mod kubernetes;
 mod manifests;
 mod permissions;
 mod roles;
+mod schema;
 mod settings;
 mod skeleton;
 mod upgrade;

@@ -1,0 +1,68 @@
+-- The tables of order-service, for you to read. The service creates them with its migrations, so do
+-- not run this file. A test compares the file with the migrations.
+--
+-- The same database also has the outbox and the inbox, which are in outbox-core/schema.sql.
+
+-- An order begins as pending. Each arrow names the event that the service appends together with the
+-- change. A client or an operator cancels an order, and the other changes follow payment-service's
+-- events.
+--
+--        +--- OrderDeclined ---> declined
+--        |
+--     pending --- OrderPaid ---> paid ------ OrderRefunded -------+
+--        |                        |                               |
+--        |                        | OrderCancelled                |
+--        |                        v                               v
+--        +-- OrderCancelled --> cancelled --- OrderRefunded --> refunded
+CREATE TABLE orders (
+    id          uuid        PRIMARY KEY,
+    customer_id uuid        NOT NULL,
+    status      text        NOT NULL,
+    -- In minor units of the currency, so 12500 with EUR is 125 euros.
+    amount      bigint      NOT NULL,
+    currency    text        NOT NULL,
+    -- The sequence of the order's last event, which is 1 for OrderCreated. Each change raises the
+    -- version by one while the row is locked, so the events of an order commit in sequence order.
+    version     bigint      NOT NULL,
+    created_at  timestamptz NOT NULL DEFAULT now(),
+    updated_at  timestamptz NOT NULL DEFAULT now(),
+
+    CONSTRAINT orders_status_is_known CHECK (status IN ('pending', 'paid', 'declined', 'cancelled', 'refunded')),
+    -- The limit is 2^53 - 1, the largest integer that every JSON reader takes exactly.
+    CONSTRAINT orders_amount_is_in_range CHECK (amount BETWEEN 1 AND 9007199254740991),
+    CONSTRAINT orders_currency_is_a_code CHECK (currency ~ '^[A-Z]{3}$'),
+    CONSTRAINT orders_version_starts_at_one CHECK (version >= 1)
+)
+-- Nearly every order is updated soon after its insert, so each page keeps room for new row versions.
+WITH (fillfactor = 85);
+
+-- GET /orders lists the newest orders first: all of them, those of a customer, or those with a status.
+CREATE INDEX orders_newest ON orders (created_at DESC, id DESC);
+CREATE INDEX orders_newest_by_customer ON orders (customer_id, created_at DESC, id DESC);
+CREATE INDEX orders_newest_by_status ON orders (status, created_at DESC, id DESC);
+
+-- The first request with each Idempotency-Key. The key commits together with its order, so a client
+-- that repeats POST /orders gets that order back, and places no second one.
+CREATE TABLE idempotency_keys (
+    -- If authentication is on, the key begins with the caller's id, because two customers may choose
+    -- the same key.
+    --
+    -- The collation "C" compares bytes. Any other collation can sort differently on another operating
+    -- system, and the index would then miss keys that it has.
+    key        text        COLLATE "C" PRIMARY KEY,
+    -- The parsed request. A repeat must have the same values, but need not have the same bytes.
+    request    jsonb       NOT NULL,
+    -- The check is deferred, because the key is inserted before its order. If two requests with one
+    -- key arrive at once, only the request that wins the key inserts an order.
+    order_id   uuid        NOT NULL REFERENCES orders DEFERRABLE INITIALLY DEFERRED,
+    created_at timestamptz NOT NULL DEFAULT now()
+);
+
+-- For retention, which deletes the keys that are older than IDEMPOTENCY_RETENTION.
+CREATE INDEX idempotency_keys_oldest ON idempotency_keys (created_at);
+
+-- Tells `outboxctl audit` to compare the table `orders` with the outbox, and that no order may have
+-- two events of one type. See "Describe your domain to outboxctl" in docs/deploy.md.
+CREATE FUNCTION outboxctl_aggregates()
+RETURNS TABLE (table_name text, aggregate_type text, each_event_once boolean, unique_column text)
+LANGUAGE sql AS $$ VALUES ('orders', 'order', true, NULL) $$;
