@@ -56,6 +56,7 @@ pub use stream_messages::message_of;
 pub use stream_status::{ConsumerStatus, StreamStatus, consumer_status, stream_status};
 pub use timeouts::{
     CancelledTimeouts, ScheduledTimeout, TimeoutFilter, cancel_timeouts, scheduled_timeouts,
+    timeouts_of,
 };
 
 pub use crate::recovery::incidents::IncidentKind;

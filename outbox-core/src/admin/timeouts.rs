@@ -71,6 +71,18 @@ pub async fn scheduled_timeouts(
         .await?)
 }
 
+/// Lists the timeouts of all these aggregates, each named as `type/key` or by its key alone. The
+/// timeout that is due first comes first.
+pub async fn timeouts_of(
+    operator: &Operator,
+    aggregates: &[String],
+) -> Result<Vec<ScheduledTimeout>, OperatorError> {
+    Ok(sqlx::query_as(OF_AGGREGATES)
+        .bind(aggregates)
+        .fetch_all(&operator.db)
+        .await?)
+}
+
 /// Cancels the matching timeouts, so that their handlers never run.
 ///
 /// The audit log records the timeouts without their payloads, because an operator often cancels a
@@ -128,6 +140,15 @@ const LIST: &str = concat!(
     columns!(),
     matching_timeouts!(),
     "ORDER BY inbox_timeouts.due_at, event_id LIMIT $4"
+);
+
+const OF_AGGREGATES: &str = concat!(
+    "SELECT",
+    columns!(),
+    "FROM inbox_timeouts
+     WHERE payload IS NOT NULL AND NOT is_started
+       AND (key = ANY ($1) OR (headers ->> 'ce-aggregatetype') || '/' || key = ANY ($1))
+     ORDER BY inbox_timeouts.due_at, event_id"
 );
 
 const DELETE: &str = concat!("DELETE", matching_timeouts!(), "RETURNING", columns!());

@@ -3,15 +3,17 @@
 use axum::extract::{Query, State};
 use axum::response::Response;
 use maud::{Markup, html};
-use outbox_core::admin::{EventRow, Operator, OperatorError};
+use outbox_core::admin::{self, EventRow, Operator, OperatorError, ScheduledTimeout};
 use serde::Deserialize;
 
 use super::change::repair_button;
-use super::components::{alerts, clock, escape, event_link, fields, state, verbatim};
+use super::components::{
+    aggregate_link, alerts, clock, escape, event_link, fields, state, table, text, verbatim,
+};
 use super::filter::Filter;
 use super::repair::Repair;
 use super::{LiveRequest, Ui};
-use crate::format::elapsed;
+use crate::format::{elapsed, time};
 use crate::timeline::Timeline;
 
 #[derive(Debug, Clone, Deserialize)]
@@ -43,20 +45,75 @@ async fn render(ui: Ui, subject: String) -> Result<Markup, OperatorError> {
         .map(|(operator, _)| operator)
         .collect();
     let timeline = Timeline::correlated(&operators, &ui.broker, &subject).await?;
+    let timeouts = load_timeouts(&operators, &subject, &timeline).await?;
     Ok(html! {
         h1 { "Timeline" }
         (alerts(&errors))
         p.subject { code { (escape(&subject)) } }
-        @if timeline.steps.is_empty() {
+        @if timeline.steps.is_empty() && timeouts.is_empty() {
             p { "No service knows this id. The id may be mistyped, or retention may have deleted its events." }
-        } @else {
-            (steps(&timeline))
+        }
+        @if !timeline.steps.is_empty() { (steps(&timeline)) }
+        @if !timeouts.is_empty() {
+            h2 { "Scheduled timeouts" }
+            (timeouts_table(&timeouts))
+        }
+        @if !timeline.steps.is_empty() {
             h2 { "Events" }
             @for history in &timeline.databases {
                 @for event in &history.outbox { (payload(&ui, &history.service, event)) }
             }
         }
     })
+}
+
+/// A scheduled timeout, with the service that has scheduled it.
+struct Timeout {
+    service: String,
+    scheduled: ScheduledTimeout,
+}
+
+/// Reads the scheduled timeouts of `subject`, and of the aggregates whose events are in the timeline.
+async fn load_timeouts(
+    operators: &[&Operator],
+    subject: &str,
+    timeline: &Timeline,
+) -> Result<Vec<Timeout>, OperatorError> {
+    let mut aggregates = vec![subject.to_owned()];
+    for event in timeline
+        .databases
+        .iter()
+        .flat_map(|history| &history.outbox)
+    {
+        aggregates.push(format!("{}/{}", event.aggregate_type, event.aggregate_id));
+        // A consumer may give a new aggregate the id of the event that has caused it. A pending
+        // payment has no event of its own yet, so only this id connects its timeout to the order.
+        aggregates.push(event.event_id.to_string());
+    }
+    let mut timeouts = Vec::new();
+    for (operator, history) in std::iter::zip(operators, &timeline.databases) {
+        let found = admin::timeouts_of(operator, &aggregates)
+            .await
+            .map_err(|error| operator.context(error))?;
+        timeouts.extend(found.into_iter().map(|scheduled| Timeout {
+            service: history.service.clone(),
+            scheduled,
+        }));
+    }
+    Ok(timeouts)
+}
+
+fn timeouts_table(timeouts: &[Timeout]) -> Markup {
+    let rows = timeouts.iter().map(|Timeout { service, scheduled }| {
+        let aggregate_type = scheduled.aggregate_type.as_deref().unwrap_or_default();
+        [
+            html! { time datetime=(scheduled.due_at) { (time(&scheduled.due_at)) } },
+            text(&scheduled.event_type),
+            aggregate_link(aggregate_type, &scheduled.aggregate_id),
+            text(service),
+        ]
+    });
+    table(["Due", "Timeout", "Aggregate", "Service"], rows)
 }
 
 /// The steps, each with the time since the first.

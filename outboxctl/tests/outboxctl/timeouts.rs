@@ -1,4 +1,4 @@
-//! outboxctl timeouts.
+//! outboxctl timeouts, and the timeouts in the web UI.
 
 use std::time::Duration;
 
@@ -8,7 +8,9 @@ use outbox_core::{DomainEvent, Handler, HandlerError, Handlers, Outbox, Received
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use test_support::outboxctl::{Ctl, published_outbox};
-use test_support::things::context;
+use test_support::things::{context, run};
+use test_support::ui_server::UiServer;
+use uuid::Uuid;
 
 #[derive(Serialize, Deserialize)]
 struct Reminder {
@@ -129,4 +131,46 @@ async fn erase_names_the_command_that_cancels_the_timeout_in_its_way() {
     );
     ctl.json(&["timeouts", "cancel", &id, "--yes"]).await;
     ctl.json(&erase).await;
+}
+
+#[tokio::test]
+async fn the_timeline_shows_when_the_timeouts_of_its_aggregate_are_due() {
+    let (_outbox, ctl) = published_outbox(0).await;
+    let event = Uuid::now_v7().to_string();
+    let append = format!(
+        "SELECT outbox_append('booking', 42, 1, 'Booked', '{{}}', event_id => '{event}');
+         SELECT outbox_append('room', 43, 1, 'Built', '{{}}')"
+    );
+    run(&ctl.db, &append).await;
+    // Booking 43 has no event, and the last timeout has an event's id as its key.
+    let due_times = [
+        ("42", "2100-01-01T09:30:00Z"),
+        ("43", "2100-02-02T09:30:00Z"),
+        (&event, "2100-03-03T09:30:00Z"),
+    ];
+    for (key, due_at) in due_times {
+        schedule_reminder(&ctl, key, 1).await;
+        let update = format!("UPDATE inbox_timeouts SET due_at = '{due_at}' WHERE key = '{key}'");
+        run(&ctl.db, &update).await;
+    }
+
+    let ui = UiServer::start(&ctl, &[]).await;
+    let shown_keys = async |subject: &str| {
+        let page = ui.get(&format!("/timeline?of={subject}")).await;
+        assert!(!page.contains("No service knows"), "{page}");
+        let is_shown = |due_at: &str| page.contains(&format!(">{due_at}</time>"));
+        let shown = due_times.iter().filter(|(_, due_at)| is_shown(due_at));
+        let keys: Vec<&str> = shown.map(|(key, _)| *key).collect();
+        assert_eq!(page.matches(">Reminder<").count(), keys.len(), "{page}");
+        keys
+    };
+    for subject in ["42", "booking/42", &event] {
+        assert_eq!(shown_keys(subject).await, ["42", &event], "{subject}");
+    }
+    assert_eq!(shown_keys("booking/43").await, ["43"]);
+    assert_eq!(shown_keys("room/43").await, [""; 0]);
+
+    ctl.json(&["timeouts", "cancel", "--aggregate", "booking/42", "--yes"])
+        .await;
+    assert_eq!(shown_keys("42").await, [&event]);
 }
