@@ -111,7 +111,8 @@ pub async fn change_status<E: outbox_core::DomainEvent + serde::Serialize>(
     .execute(&mut **tx)
     .await?;
     record(tx, id, event).await?;
-    // It does not matter here whether the follow-up has already happened.
+    // Cancel any timeout here that only a new parcel needs. If such a timeout has taken effect
+    // already, the status changes all the same.
     outbox_core::timeouts::cancel::<crate::follow_up::FollowUpDue>(tx, id).await?;
     Ok(())
 }

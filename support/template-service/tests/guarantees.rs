@@ -27,7 +27,7 @@ mod scenarios {
 
     // dev: if it publishes
     #[tokio::test]
-    async fn each_parcel_is_created_and_followed_up_once() {
+    async fn each_parcel_is_created_once() {
         let other_system = ThirdParty::start(|| json!({})).await;
         harness()
             .with_setting("FOLLOW_UP_URL", other_system.url())
