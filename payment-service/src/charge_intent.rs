@@ -51,8 +51,8 @@ pub struct Intent {
     charge_id: Option<String>,
     /// Set if earlier calls may have left no intent: see [`ChargeQuery::unrecorded_until`].
     unrecorded_until: Option<Instant>,
-    /// True if an operator has taken over returning the money, as the runbook describes for a dead
-    /// letter. The column `abandoned_at` is then set, and the charge must not pay for the order.
+    /// True if an operator has taken over returning the money, with the command `write-off`. The
+    /// column `abandoned_at` is then set, and the charge must not pay for the order.
     pub is_written_off: bool,
     /// When the order was placed. `PAYMENT_DEADLINE` counts from this time.
     ordered_at: OffsetDateTime,

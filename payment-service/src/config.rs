@@ -86,4 +86,10 @@ pub enum Command {
     ///
     /// Set DATABASE_URL and PAYMENT_GATEWAY_URL, or give their flags before `audit`.
     Audit(crate::audit::Options),
+    /// Take over the refund of a payment that `outboxctl status` reports, so that the service
+    /// neither refunds nor reports the payment any more. The exit code is 1 if the payment is
+    /// unknown or is not reported.
+    ///
+    /// Set DATABASE_URL, or give its flag before `write-off`.
+    WriteOff(crate::write_off::Options),
 }

@@ -33,6 +33,7 @@ mod store;
 #[cfg(test)]
 mod tests;
 mod webhook;
+mod write_off;
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -65,6 +66,9 @@ pub fn run() -> ExitCode {
 /// Adds the parts of the service that may depend on its settings, and serves until the shutdown.
 /// The commands `migrate` and `health` do not reach this function, so they need no gateway.
 async fn start(service: Service, config: Config) -> Result<ExitCode, StartError> {
+    if let Some(Command::WriteOff(options)) = &config.command {
+        return write_off::run(&config.service, options).await;
+    }
     let gateway_config = config.gateway()?;
     let gateway = gateway::connect(&gateway_config)?;
     if let Some(Command::Audit(options)) = &config.command {

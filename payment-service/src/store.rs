@@ -75,9 +75,9 @@ pub async fn insert(tx: &mut PgConnection, payments: &[Payment]) -> sqlx::Result
     //
     // The statement asks two questions about a write-off. `abandoned_at` says that the charge must
     // not pay for the order, and is all that an intent's `is_written_off` looks at. `closed_at` with
-    // a `last_error` says that the service must not refund the charge either. The runbook's SQL sets
-    // all three columns. The answers differ only for an intent that an early release has abandoned
-    // in order to refund it by itself, and for such an intent the service still owes the refund.
+    // a `last_error` says that the service must not refund the charge either. The command
+    // `write-off` sets all three columns. If an intent has only `abandoned_at`, the service still
+    // owes the refund.
     let inserted = sqlx::query!(
         r#"
         WITH intents AS (

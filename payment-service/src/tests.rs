@@ -1,9 +1,10 @@
 //! The handlers against a database and the sandbox, without a broker.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::testing::TestInbox;
-use outbox_core::{CallLimits, Handlers, Outcome};
+use outbox_core::testing::{TestInbox, envelope};
+use outbox_core::{CallLimits, EventContext, Handlers, Outbox, Outcome, Received, Transaction};
 use sqlx::PgPool;
 use test_support::contracts::assert_handlers;
 // These two are internals of test-support, which any release may change.
@@ -16,49 +17,65 @@ use crate::handlers;
 use crate::orders::{self, OrderCancelled, OrderCreated};
 use crate::settlement::Settlement;
 
-fn sandbox_handlers(db: &PgPool) -> Handlers {
-    let timeout = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+pub fn sandbox_settlement(db: &PgPool) -> Settlement {
     let config = GatewayConfig {
         url: gateway::SANDBOX.to_owned(),
         api_key: None,
         webhook_secret: None,
-        timeout,
+        timeout: TIMEOUT,
     };
-    let gateway = gateway::connect(&config).unwrap();
-    let settlement = Settlement {
+    Settlement {
         db: db.clone(),
-        gateway,
-        processing_time: timeout,
-        deadline: timeout,
-    };
+        gateway: gateway::connect(&config).unwrap(),
+        processing_time: TIMEOUT,
+        deadline: Duration::from_hours(1),
+    }
+}
+
+fn sandbox_handlers(db: &PgPool) -> Handlers {
     handlers(
-        settlement,
-        &CallLimits::from_timeout(timeout).with_concurrency(1),
+        sandbox_settlement(db),
+        &CallLimits::from_timeout(TIMEOUT).with_concurrency(1),
     )
 }
 
-async fn inbox() -> (PgPool, TestInbox, OrderCreated) {
+pub async fn database() -> PgPool {
     let db = PgPool::connect(&test_support::new_database("payments").await.unwrap())
         .await
         .unwrap();
     service_kit::migrate(&db, &sqlx::migrate!("../migrations/payment-service"))
         .await
         .unwrap();
-    let handlers = sandbox_handlers(&db);
+    db
+}
+
+/// Returns the event of a new order, for a test that calls a handler itself.
+pub fn order_created(order_id: Uuid, amount: i64) -> Received<OrderCreated> {
     let created = OrderCreated {
-        order_id: Uuid::now_v7(),
+        order_id,
         customer_id: None,
         total: Money {
-            amount: 100,
+            amount,
             currency: "EUR".into(),
         },
         payment_method: None,
     };
-    (
-        db.clone(),
-        TestInbox::new(db, handlers).await.unwrap(),
-        created,
-    )
+    Received::new(Arc::new(envelope(order_id, 1, &created).unwrap()), created)
+}
+
+pub async fn begin(db: &PgPool) -> Transaction {
+    let outbox = Outbox::new(db.clone());
+    outbox.begin(&EventContext::new("test")).await.unwrap()
+}
+
+pub async fn inbox() -> (PgPool, TestInbox, OrderCreated) {
+    let db = database().await;
+    let inbox = TestInbox::new(db.clone(), sandbox_handlers(&db))
+        .await
+        .unwrap();
+    (db, inbox, order_created(Uuid::now_v7(), 100).data)
 }
 
 async fn event_types(db: &PgPool) -> Vec<String> {

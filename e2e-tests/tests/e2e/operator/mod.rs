@@ -11,3 +11,4 @@ mod scheduled_audit;
 mod show;
 mod status;
 mod ui;
+mod write_off;

@@ -2,7 +2,7 @@
 
 mod contract;
 mod gateway;
-mod money;
+pub mod money;
 mod providers;
 mod stripe;
 mod stripe_faults;

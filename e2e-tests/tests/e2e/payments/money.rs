@@ -11,12 +11,12 @@ use test_support::{Postgres, await_rows, eventually, http_client, program};
 use tokio::process::Command;
 use uuid::Uuid;
 
-use super::stripe_faults::write_off;
 use crate::support::WAIT_TIMEOUT;
 use crate::support::orders::{event_of, paid, publish_order_created};
 use crate::support::outboxctl::payments_ctl;
+use crate::support::write_off::write_off;
 
-fn pair(gateway: &MockGateway) -> PairBuilder {
+pub fn pair(gateway: &MockGateway) -> PairBuilder {
     Pair::builder()
         .payment_setting("PAYMENT_GATEWAY_URL", gateway.url())
         .payment_setting("CONSUMER_MAX_ATTEMPTS", "2")
@@ -96,7 +96,7 @@ fn fulfilled(gateway: &MockGateway, order: Uuid) -> (Vec<Call>, Vec<Call>) {
 }
 
 /// Waits until `outboxctl status` reports the charge of this order, which has no payment.
-async fn await_alert(pair: &Pair, order: Uuid) {
+pub async fn await_alert(pair: &Pair, order: Uuid) {
     let problem = format!("for order {order} has no payment and is not refunded");
     payments_ctl(pair).await_problem(&problem).await;
 }
@@ -182,7 +182,7 @@ async fn refuse_payments_of(pair: &Pair, amount: i64) {
         .unwrap();
 }
 
-async fn allow_payments(pair: &Pair) {
+pub async fn allow_payments(pair: &Pair) {
     run(
         &pair.payments_db,
         "ALTER TABLE payments DROP CONSTRAINT refused",
@@ -191,7 +191,7 @@ async fn allow_payments(pair: &Pair) {
 }
 
 /// Places an order that is charged, and whose event becomes a dead letter. Returns the ids of both.
-async fn charged_dead_letter(pair: &Pair) -> (Uuid, Uuid) {
+pub async fn charged_dead_letter(pair: &Pair) -> (Uuid, Uuid) {
     refuse_payments_of(pair, 777).await;
     let order = pair.place(777, "EUR").await.id;
     let created = event_of(pair, order, "OrderCreated").await;
@@ -200,7 +200,7 @@ async fn charged_dead_letter(pair: &Pair) -> (Uuid, Uuid) {
 }
 
 /// `resolution` is `retry` or `discard`.
-async fn resolve_dead_letter(pair: &Pair, resolution: &str, event: Uuid) {
+pub async fn resolve_dead_letter(pair: &Pair, resolution: &str, event: Uuid) {
     let command = ["dead-letters", resolution, &event.to_string(), "--yes"];
     payments_ctl(pair).json(&command).await;
 }
@@ -274,6 +274,7 @@ async fn the_retry_of_a_dead_letter_refunds_no_charge_that_is_written_off() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway).start().await;
     let (order, created) = charged_dead_letter(&pair).await;
+    await_alert(&pair, order).await;
     write_off(&pair, created).await;
     allow_payments(&pair).await;
     resolve_dead_letter(&pair, "retry", created).await;
@@ -444,6 +445,7 @@ async fn no_order_is_paid_with_a_refunded_charge_before_a_restore() {
     let backup = postgres.save_database(&pair.payments_url).await.unwrap();
     let (order, created) = charged_dead_letter(&pair).await;
     resolve_dead_letter(&pair, "discard", created).await;
+    await_alert(&pair, order).await;
     write_off(&pair, created).await;
     gateway.set_status(order, "refunded");
 

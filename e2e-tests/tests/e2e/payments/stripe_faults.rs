@@ -19,8 +19,8 @@ use uuid::Uuid;
 use super::money::audit_with;
 use super::stripe::{VISA, await_payment};
 use crate::support::WAIT_TIMEOUT;
-use crate::support::monitoring::runbook_sql;
 use crate::support::outboxctl::payments_ctl;
+use crate::support::write_off::write_off;
 
 /// An amount whose payment waits for 3-D Secure.
 const NEEDS_AUTHENTICATION: i64 = 300;
@@ -316,12 +316,6 @@ async fn a_refund_that_the_bank_returns_is_critical_and_is_not_repeated() {
         .into_iter()
         .filter(|call| call.step == Step::Refund);
     assert_eq!(refunds.count(), 2, "one for each order");
-}
-
-/// Runs the SQL with which the runbook stops the service from refunding a payment.
-pub async fn write_off(pair: &Pair, payment: Uuid) {
-    let sql = runbook_sql("ChargesNotRefunded", payment);
-    run(&pair.payments_db, &sql).await;
 }
 
 #[tokio::test]

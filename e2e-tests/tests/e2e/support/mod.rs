@@ -9,5 +9,6 @@ pub mod nats_users;
 pub mod orders;
 pub mod outboxctl;
 pub mod role;
+pub mod write_off;
 
 pub use test_support::things::WAIT_TIMEOUT;

@@ -229,3 +229,55 @@ async fn each_task_has_a_role_that_can_do_its_work_and_nothing_else() -> anyhow:
     }
     Ok(())
 }
+
+/// The runbook has an operator run the command in the service's own pod, where `DATABASE_URL` names
+/// a file with the URL of the role `run`.
+#[tokio::test]
+#[ignore = "needs psql"]
+async fn only_the_role_of_the_service_can_write_a_payment_off() -> anyhow::Result<()> {
+    let database = Database::new().await?;
+    let folder = tempfile::tempdir()?;
+    let run_as = async |task: &str, arguments: &str| {
+        let secret = folder.path().join(task);
+        std::fs::write(&secret, database.url(task))?;
+        let output = Command::from(isolated_command(program("payment-service").await?))
+            .args(arguments.split(' '))
+            .env("DATABASE_URL", format!("file:{}", secret.display()))
+            .output()
+            .await?;
+        let text =
+            String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+        anyhow::Ok((output.status.success(), text.into_owned()))
+    };
+    let (is_migrated, text) = run_as("migrate", "migrate").await?;
+    ensure!(is_migrated, text);
+    run_grants(&database.url("migrate")).await?;
+
+    let [charge, payment] = [Uuid::now_v7(), Uuid::now_v7()];
+    let problems = format!(
+        "INSERT INTO charge_intents (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence, is_dead_letter)
+         VALUES ('{charge}', gen_random_uuid(), 100, 'EUR', '42', 1, true);
+         INSERT INTO payments (id, order_id, status, amount, currency, charge_id, version, refund_requested_at, refund_error)
+         VALUES ('{payment}', gen_random_uuid(), 'captured', 100, 'EUR', 'pi_1', 1, now(), 'charge_disputed')"
+    );
+    execute(&mut PgConnection::connect(&database.admin).await?, problems).await?;
+
+    let runbook = std::fs::read_to_string(workspace().join("docs/runbook.md"))?;
+    let in_pod = "kubectl exec deploy/payment-service -- payment-service ";
+    let commands: Vec<&str> = runbook
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix(in_pod))
+        .collect();
+    for id in [charge, payment] {
+        for command in &commands {
+            let arguments = command.replace("\"$PAYMENT_ID\"", &id.to_string());
+            let (succeeded, text) = run_as("operate", &arguments).await?;
+            ensure!(!succeeded && text.contains("permission denied"), text);
+            let (succeeded, text) = run_as("run", &arguments).await?;
+            ensure!(succeeded, text);
+        }
+    }
+    let db = PgPool::connect(&database.admin).await?;
+    await_rows(&db, "SELECT * FROM outboxctl_problems()", &[]).await;
+    Ok(())
+}

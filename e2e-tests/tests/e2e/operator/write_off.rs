@@ -1,0 +1,156 @@
+//! `payment-service write-off`, which needs the service's database and no gateway. The races with a
+//! running attempt are tested in payment-service.
+
+use e2e_tests::{MockGateway, Pair, Reply};
+use test_support::outboxctl::CtlOutput;
+use test_support::rows::run;
+use test_support::{await_rows, new_database, program};
+use tokio::process::Command;
+use uuid::Uuid;
+
+use crate::payments::money::{
+    allow_payments, await_alert, charged_dead_letter, pair, resolve_dead_letter,
+};
+use crate::support::orders::paid;
+use crate::support::outboxctl::payments_ctl;
+use crate::support::write_off::{Mode, run_write_off, write_off};
+use crate::upgrade::build_previous_release;
+
+#[track_caller]
+fn assert_prints(output: &CtlOutput, code: i32, texts: &[&str]) {
+    assert_eq!(output.code, code, "{output:?}");
+    let printed = if code == 0 { &output.out } else { &output.err };
+    for text in texts {
+        assert!(printed.contains(text), "{text} is missing from {output:?}");
+    }
+}
+
+/// Every column of both tables of money.
+async fn rows(pair: &Pair) -> Vec<String> {
+    sqlx::query_scalar(
+        "SELECT payments::text FROM payments UNION SELECT charge_intents::text FROM charge_intents ORDER BY 1",
+    )
+    .fetch_all(&pair.payments_db)
+    .await
+    .unwrap()
+}
+
+/// Follows step 2 of the runbook twice, while the service is stopped so that only the command can
+/// change a row. `details` is what the command must show.
+async fn assert_written_off_once_and_only_with_yes(pair: &Pair, payment: Uuid, details: &[&str]) {
+    pair.payments[0].kill().await.unwrap();
+    let url = &pair.payments_url;
+
+    let before = rows(pair).await;
+    let dry_run = run_write_off(url, payment, Mode::DryRun).await;
+    assert_prints(&dry_run, 0, details);
+    assert_prints(&dry_run, 0, &["Nothing was changed. Add --yes"]);
+    assert_eq!(rows(pair).await, before);
+
+    let real = run_write_off(url, payment, Mode::Yes).await;
+    assert_prints(&real, 0, details);
+    assert_prints(&real, 0, &["is now written off"]);
+    await_rows(&pair.payments_db, "SELECT * FROM outboxctl_problems()", &[]).await;
+
+    let after = rows(pair).await;
+    for mode in [Mode::DryRun, Mode::Yes] {
+        let repeat = run_write_off(url, payment, mode).await;
+        assert_prints(&repeat, 0, &["is already written off"]);
+    }
+    assert_eq!(rows(pair).await, after);
+}
+
+#[tokio::test]
+async fn an_operator_writes_a_payment_off_once_and_only_with_yes() {
+    let pair = Pair::start().await;
+    let order = pair.place(12500, "EUR").await.id;
+    pair.await_status(order, "paid").await;
+    // The sandbox refuses to refund a charge that it has not made.
+    let db = &pair.payments_db;
+    run(db, "UPDATE payments SET charge_id = 'pi_real'").await;
+    pair.cancel(order).await;
+    payments_ctl(&pair).await_problem("is not refunded").await;
+
+    let payment = pair.payment_of(order).await.unwrap().id;
+    let details = [
+        &*format!("order:   {order}"),
+        "amount:  12500 EUR",
+        "charge:  pi_real",
+        &format!("problem: payment {payment} of 12500 EUR for order {order} is not refunded: the"),
+    ];
+    assert_written_off_once_and_only_with_yes(&pair, payment, &details).await;
+}
+
+#[tokio::test]
+async fn an_operator_writes_a_charge_without_a_payment_off_once_and_only_with_yes() {
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    let pair = pair(&gateway).start().await;
+    let (order, created) = charged_dead_letter(&pair).await;
+    await_alert(&pair, order).await;
+
+    let details = [
+        &*format!("order:   {order}"),
+        "amount:  777 EUR",
+        "charge:  unknown",
+        "its event became a dead letter",
+    ];
+    assert_written_off_once_and_only_with_yes(&pair, created, &details).await;
+}
+
+#[tokio::test]
+async fn a_write_off_refuses_an_unknown_id_and_a_healthy_payment() {
+    let pair = Pair::start().await;
+    let url = &pair.payments_url;
+    let order = paid(&pair).await.id;
+    let payment = pair.payment_of(order).await.unwrap().id;
+
+    for mode in [Mode::DryRun, Mode::Yes] {
+        let unknown = run_write_off(url, order, mode).await;
+        assert_prints(&unknown, 1, &["no such payment"]);
+        let healthy = run_write_off(url, payment, mode).await;
+        assert_prints(&healthy, 1, &["does not report this payment"]);
+    }
+
+    pair.cancel(order).await;
+    pair.await_status(order, "refunded").await;
+}
+
+#[tokio::test]
+async fn a_write_off_does_not_migrate_a_wrong_database() {
+    let url = new_database("empty").await.unwrap();
+
+    let output = run_write_off(&url, Uuid::nil(), Mode::Yes).await;
+
+    assert_prints(&output, 1, &["outbox_check_write"]);
+    let tables = "SELECT tablename FROM pg_tables WHERE schemaname = 'public'";
+    await_rows(&sqlx::PgPool::connect(&url).await.unwrap(), tables, &[]).await;
+}
+
+/// During an upgrade, an instance of the previous release may get the retry of the dead letter.
+#[tokio::test]
+#[ignore = "builds the previous release"]
+async fn the_previous_release_neither_pays_nor_refunds_a_charge_that_is_written_off() {
+    let old_programs = build_previous_release().await;
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    let pair = pair(&gateway).programs_from(old_programs).start().await;
+    let migrated = Command::new(program("payment-service").await.unwrap())
+        .arg("migrate")
+        .env("DATABASE_URL", &pair.payments_url)
+        .output()
+        .await
+        .unwrap();
+    assert!(migrated.status.success(), "{migrated:?}");
+    let (order, created) = charged_dead_letter(&pair).await;
+    await_alert(&pair, order).await;
+
+    write_off(&pair, created).await;
+    allow_payments(&pair).await;
+    resolve_dead_letter(&pair, "retry", created).await;
+
+    pair.await_status(order, "declined").await;
+    let db = &pair.payments_db;
+    let is_written_off = "SELECT written_off_at IS NOT NULL FROM payments";
+    await_rows(db, is_written_off, &["t"]).await;
+    await_rows(db, "SELECT count(*) FROM inbox_timeouts", &["0"]).await;
+    assert_eq!(gateway.statuses_of(order), ["captured"]);
+}
