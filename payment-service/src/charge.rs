@@ -41,25 +41,8 @@ impl ExternalHandler<OrderCreated> for ChargeHandler {
         let Some(intent) = self.intents.record(event).await? else {
             return Ok(None);
         };
-        // Rarely, it is too late to charge. You can skip this case on a first reading.
-        if intent.is_written_off || intent.is_overdue(self.settlement.deadline) {
-            let report = self.give_up(&intent).await?;
-            return Ok(Some((intent, report)));
-        }
-
-        // Step 2: if an earlier call may have happened, look its charge up.
-        let earlier = self.look_up(&intent).await.map_err(GatewayError::retry)?;
-
-        // Step 3: charge, unless an earlier call has asked for the money already.
-        let report = match earlier {
-            None => self.charge(&event.data, &intent, None).await?,
-            // The earlier call stopped halfway, before any money moved. This call completes it.
-            Some(Charge {
-                id,
-                status: ChargeStatus::Prepared,
-            }) => self.charge(&event.data, &intent, Some(id)).await?,
-            Some(charge) => Report::Charge(charge),
-        };
+        // Steps 2 and 3: look for an earlier charge, and charge if there is none.
+        let report = self.ask_gateway(&event.data, &intent).await?;
         Ok(Some((intent, report)))
     }
 
@@ -73,7 +56,7 @@ impl ExternalHandler<OrderCreated> for ChargeHandler {
             return Ok(());
         };
         let payment = self.make_payment(tx, event, intent, report).await?;
-        charge_intent::replace_with(tx, &[payment]).await
+        charge_intent::replace_with(tx, &payment).await
     }
 }
 
@@ -82,6 +65,33 @@ impl ChargeHandler {
         Self {
             intents: ChargeIntents::new(settlement.db.clone()),
             settlement,
+        }
+    }
+
+    /// Gets the order charged, at most once, and returns what the gateway has reported. `intent`
+    /// must be committed.
+    pub async fn ask_gateway(
+        &self,
+        order: &OrderCreated,
+        intent: &Intent,
+    ) -> Result<Report, HandlerError> {
+        // Rarely, it is too late to charge. You can skip this case on a first reading.
+        if intent.is_written_off || intent.is_overdue(self.settlement.deadline) {
+            return self.give_up(intent).await;
+        }
+
+        // Step 2: if an earlier call may have happened, look its charge up.
+        let earlier = self.look_up(intent).await.map_err(GatewayError::retry)?;
+
+        // Step 3: charge, unless an earlier call has asked for the money already.
+        match earlier {
+            None => self.charge(order, intent, None).await,
+            // The earlier call stopped halfway, before any money moved. This call completes it.
+            Some(Charge {
+                id,
+                status: ChargeStatus::Prepared,
+            }) => self.charge(order, intent, Some(id)).await,
+            Some(charge) => Ok(Report::Charge(charge)),
         }
     }
 

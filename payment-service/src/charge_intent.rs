@@ -16,18 +16,66 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use outbox_core::telemetry::error_chain;
-use outbox_core::{EarlierCalls, HandlerError, Received, Transaction};
+use outbox_core::{EarlierCalls, Envelope, HandlerError, Received, Transaction};
 use sqlx::PgPool;
 use time::OffsetDateTime;
 use uuid::Uuid;
 
 use crate::gateway::{ChargeQuery, GatewayError, PreparedCharges};
-use crate::intent_writer::{IntentWriter, SECOND_PAYMENT, violates_one_per_order};
 use crate::orders::OrderCreated;
 use crate::payment::Payment;
-use crate::store;
+use crate::store::{self, Insertion};
 
 const GONE: &str = "the charge intent was completed or written off during the call";
+
+/// Why an event is rejected if another event has asked for the money of the same order.
+const SECOND_PAYMENT: &str = "the order has a payment already";
+
+/// A row of `charge_intents`, as [`insert`] returns it.
+pub struct IntentRow {
+    pub payment_id: Uuid,
+    /// The row existed before the statement.
+    pub is_repeat: bool,
+    pub charge_id: Option<String>,
+    pub is_written_off: bool,
+    pub ordered_at: OffsetDateTime,
+    pub requested_at: OffsetDateTime,
+}
+
+/// Commits the intent to charge for an event. Returns `None`, and records nothing, if the order has
+/// a payment.
+///
+/// If the intent exists already, the statement sets its column `is_repeat`, which is how a retry
+/// learns of an earlier attempt.
+pub async fn insert(
+    db: &PgPool,
+    envelope: &Envelope,
+    order: &OrderCreated,
+) -> sqlx::Result<Option<IntentRow>> {
+    // `least` makes the deadline count from now if the event has no time, or a time in the future.
+    sqlx::query_as!(
+        IntentRow,
+        r#"
+        INSERT INTO charge_intents AS intent
+            (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence, ordered_at)
+        SELECT $1, $2, $3, $4, $5, $6, least($7, now())
+        WHERE NOT order_has_payment($2)
+        ON CONFLICT (payment_id) DO UPDATE
+        SET is_repeat = true, requested_at = now(), ordered_at = coalesce(intent.ordered_at, excluded.ordered_at)
+        RETURNING payment_id, is_repeat, charge_id, abandoned_at IS NOT NULL AS "is_written_off!",
+                  ordered_at AS "ordered_at!", requested_at
+        "#,
+        envelope.id,
+        order.order_id,
+        order.total.amount,
+        order.total.currency,
+        envelope.aggregate.key,
+        envelope.sequence,
+        envelope.appended_at(),
+    )
+    .fetch_optional(db)
+    .await
+}
 
 /// A committed charge intent, as the current attempt has read it. An *attempt* is one run of the
 /// handler's `call` for the event.
@@ -61,6 +109,26 @@ pub struct Intent {
 }
 
 impl Intent {
+    /// Completes the committed row of `event` with what the library knows about earlier calls.
+    pub async fn new(event: &Received<OrderCreated>, row: IntentRow) -> Result<Self, HandlerError> {
+        // Usually an earlier call has left its intent behind, but a restored backup may lack that
+        // intent. The library tells us when this is possible. We ask only after the commit, so that
+        // the answer holds for the database that has our intent.
+        let unrecorded_until = match event.earlier_calls().await? {
+            EarlierCalls::Recorded => None,
+            EarlierCalls::MaybeUnrecorded { until } => Some(until),
+        };
+        Ok(Self {
+            payment_id: row.payment_id,
+            may_have_earlier_call: row.is_repeat || unrecorded_until.is_some(),
+            charge_id: row.charge_id,
+            unrecorded_until,
+            is_written_off: row.is_written_off,
+            ordered_at: row.ordered_at,
+            recorded_at: row.requested_at,
+        })
+    }
+
     /// Returns true if the order is at least `deadline` old, so that no charge may start any more.
     pub fn is_overdue(&self, deadline: Duration) -> bool {
         self.recorded_at - self.ordered_at >= deadline
@@ -102,13 +170,11 @@ impl Intent {
 /// transaction, because an intent must survive when the attempt fails.
 pub struct ChargeIntents {
     db: PgPool,
-    writer: IntentWriter,
 }
 
 impl ChargeIntents {
     pub fn new(db: PgPool) -> Self {
-        let writer = IntentWriter::new(db.clone());
-        Self { db, writer }
+        Self { db }
     }
 
     /// Commits the intent to charge for this event. Returns `None`, and records nothing, if the
@@ -121,25 +187,33 @@ impl ChargeIntents {
         &self,
         event: &Received<OrderCreated>,
     ) -> Result<Option<Intent>, HandlerError> {
-        let Some(row) = self.writer.write(event).await? else {
+        match insert(&self.db, &event.envelope, &event.data).await {
+            Ok(Some(row)) => return Ok(Some(Intent::new(event, row).await?)),
+            Ok(None) => {}
+            // The violation does not prove that the order has a second event, because a concurrent
+            // duplicate of this event can cause it too. The query below tells the two apart.
+            Err(error) if violates_one_per_order(&error) => {}
+            Err(error) => return Err(error.into()),
+        }
+        // Something is in the way: this event's own payment, or another event for the same order.
+        let obstacle = sqlx::query!(
+            r#"
+            SELECT EXISTS (SELECT FROM payments WHERE id = $1) AS "is_stored!",
+                   EXISTS (SELECT FROM charge_intents WHERE order_id = $2 AND payment_id <> $1 AND abandoned_at IS NULL)
+                       OR EXISTS (SELECT FROM payments WHERE order_id = $2) AS "has_other_payment!"
+            "#,
+            event.envelope.id,
+            event.data.order_id,
+        )
+        .fetch_one(&self.db)
+        .await?;
+        if obstacle.is_stored {
             return Ok(None);
-        };
-        // Usually an earlier call has left its intent behind, but a restored backup may lack that
-        // intent. The library tells us when this is possible. We ask only after the commit, so that
-        // the answer holds for the database that has our intent.
-        let unrecorded_until = match event.earlier_calls().await? {
-            EarlierCalls::Recorded => None,
-            EarlierCalls::MaybeUnrecorded { until } => Some(until),
-        };
-        Ok(Some(Intent {
-            payment_id: row.payment_id,
-            may_have_earlier_call: row.is_repeat || unrecorded_until.is_some(),
-            charge_id: row.charge_id,
-            unrecorded_until,
-            is_written_off: row.is_written_off,
-            ordered_at: row.ordered_at,
-            recorded_at: row.requested_at,
-        }))
+        }
+        if obstacle.has_other_payment {
+            return Err(HandlerError::Reject(SECOND_PAYMENT.into()));
+        }
+        Err("another instance has recorded the same charge intent at the same time".into())
     }
 
     /// Records that the gateway has rejected a request. Returns how long ago it first rejected a
@@ -202,12 +276,12 @@ impl PreparedCharges for ChargeIntents {
     }
 }
 
-/// Inserts the payments and deletes their intents, in the handler's transaction.
-pub async fn replace_with(tx: &mut Transaction, payments: &[Payment]) -> Result<(), HandlerError> {
-    match store::insert(tx, payments).await {
-        Ok(stored) if stored == payments.len() => Ok(()),
+/// Inserts the payment and deletes its intent, in the handler's transaction.
+pub async fn replace_with(tx: &mut Transaction, payment: &Payment) -> Result<(), HandlerError> {
+    match store::insert(tx, payment).await {
+        Ok(Insertion::Stored) => Ok(()),
         // The error rolls the transaction back, so that this charge pays for no order.
-        Ok(_) => Err("the charge was written off during the call".into()),
+        Ok(Insertion::WrittenOff) => Err("the charge was written off during the call".into()),
         // The producer has sent two different `OrderCreated` events for one order. No retry can fix
         // that bug, so the event becomes a dead letter.
         Err(error) if violates_one_per_order(&error) => {
@@ -215,4 +289,15 @@ pub async fn replace_with(tx: &mut Transaction, payments: &[Payment]) -> Result<
         }
         Err(error) => Err(error.into()),
     }
+}
+
+/// Returns true if the statement has failed because its order has another intent or payment.
+fn violates_one_per_order(error: &sqlx::Error) -> bool {
+    let constraint = error
+        .as_database_error()
+        .and_then(|error| error.constraint());
+    matches!(
+        constraint,
+        Some("charge_intents_one_per_order" | "payments_one_per_order")
+    )
 }

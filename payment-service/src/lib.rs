@@ -10,8 +10,8 @@
 //!
 //! Read the module `charge` first, because it shows how to make a call that cannot be rolled back.
 //! Then read `refund`, and `settlement` for the payments that are not final at once. [`gateway`]
-//! has the code that talks to each provider. You can skip `charge_batch` and `intent_writer`, which
-//! only save statements.
+//! has the code that talks to each provider. `audit` and `write_off` are an operator's commands.
+//! You can skip `charge_batch`, which only saves statements.
 
 mod audit;
 mod charge;
@@ -21,7 +21,6 @@ mod config;
 mod events;
 pub mod gateway;
 mod http;
-mod intent_writer;
 mod metrics;
 mod monitor;
 mod orders;
@@ -44,7 +43,6 @@ use service_kit::config::secret;
 use service_kit::{AppState, Service, StartError};
 
 use crate::charge::ChargeHandler;
-use crate::charge_batch::Batched;
 use crate::config::{Command, Config};
 use crate::monitor::Monitor;
 use crate::orders::{OrderCancelled, OrderCreated};
@@ -120,8 +118,10 @@ async fn start(service: Service, config: Config) -> Result<ExitCode, StartError>
 /// The handlers for the events of order-service. Each is an *external* handler: its `call` talks to
 /// the gateway outside any transaction, and its `handle` then stores the result in a transaction.
 fn handlers(settlement: Settlement, limits: &CallLimits) -> Handlers {
+    let charges = ChargeHandler::new(settlement.clone());
+    let charges = charge_batch::Batched::new(charges, settlement.db.clone()); // only for speed
     Handlers::new()
-        .on_external::<OrderCreated>(Batched(ChargeHandler::new(settlement.clone())), limits)
+        .on_external::<OrderCreated>(charges, limits)
         .on_external::<OrderCancelled>(RefundHandler(settlement), limits)
 }
 

@@ -30,7 +30,7 @@ pub fn subscription() -> Subscription {
     Subscription::new(stream(), SERVICE)
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct OrderCreated {
     pub order_id: Uuid,
     pub customer_id: Option<Uuid>,

@@ -56,16 +56,19 @@ impl From<Row> for Payment {
     }
 }
 
-/// Replaces charge intents with their payments, and returns how many payments it has stored.
-///
-/// If an operator has written an intent off during the call, its payment is left out unless it is
-/// declined, because that money goes back and must not pay for the order. The caller notices this
-/// from the count. If an order has a payment already, the statement fails on the constraint
-/// `payments_one_per_order`.
-pub async fn insert(tx: &mut PgConnection, payments: &[Payment]) -> sqlx::Result<usize> {
-    fn column<'a, T>(payments: &'a [Payment], field: impl Fn(&'a Payment) -> T) -> Vec<T> {
-        payments.iter().map(field).collect()
-    }
+/// What [`insert`] has done with a payment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Insertion {
+    Stored,
+    /// An operator has written the intent off during the call. That money goes back and must not
+    /// pay for the order, so only a declined payment would have been stored. Roll the transaction
+    /// back, because the statement has deleted the intent.
+    WrittenOff,
+}
+
+/// Inserts the payment, and deletes its charge intent. If the order has a payment already, the
+/// statement fails on the constraint `payments_one_per_order`.
+pub async fn insert(tx: &mut PgConnection, payment: &Payment) -> sqlx::Result<Insertion> {
     // The payment inherits two things from the intent that this statement deletes:
     //
     // - The id of a prepared charge. Another instance may have stored that id since this attempt
@@ -80,38 +83,36 @@ pub async fn insert(tx: &mut PgConnection, payments: &[Payment]) -> sqlx::Result
     // owes the refund.
     let inserted = sqlx::query!(
         r#"
-        WITH intents AS (
-            DELETE FROM charge_intents WHERE payment_id = ANY ($1)
-            RETURNING payment_id, charge_id AS prepared_id, abandoned_at,
+        WITH intent AS (
+            DELETE FROM charge_intents WHERE payment_id = $1
+            RETURNING charge_id, abandoned_at,
                       CASE WHEN last_error IS NOT NULL THEN closed_at END AS written_off_at
         )
-        INSERT INTO payments (id, order_id, customer_id, status, amount, currency, charge_id, reason, version,
-                              ordered_at, refund_requested_at, refund_error, written_off_at)
-        SELECT id, order_id, customer_id, status, amount, currency, coalesce(charge_id, prepared_id), reason, version,
-               ordered_at, refund_requested_at, refund_error, written_off_at
-        FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::text[], $5::bigint[], $6::text[], $7::text[], $8::text[],
-                    $9::bigint[], $10::timestamptz[], $11::timestamptz[], $12::text[])
-             AS new (id, order_id, customer_id, status, amount, currency, charge_id, reason, version,
-                     ordered_at, refund_requested_at, refund_error)
-        LEFT JOIN intents ON payment_id = id
-        WHERE abandoned_at IS NULL OR status = 'declined'
+        INSERT INTO payments (id, order_id, customer_id, status, amount, currency, reason, version,
+                              ordered_at, refund_requested_at, refund_error, charge_id, written_off_at)
+        SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11,
+               coalesce($12, (SELECT charge_id FROM intent)), (SELECT written_off_at FROM intent)
+        WHERE (SELECT abandoned_at FROM intent) IS NULL OR $4 = 'declined'
         "#,
-        &column(payments, |payment| payment.id),
-        &column(payments, |payment| payment.order_id),
-        &column(payments, |payment| payment.customer_id) as _,
-        &column(payments, |payment| payment.status) as _,
-        &column(payments, |payment| payment.amount.amount),
-        &column(payments, |payment| &*payment.amount.currency) as _,
-        &column(payments, |payment| payment.charge_id.as_deref()) as _,
-        &column(payments, |payment| payment.reason.as_deref()) as _,
-        &column(payments, |payment| payment.version),
-        &column(payments, |payment| payment.ordered_at),
-        &column(payments, |payment| payment.refund_requested_at) as _,
-        &column(payments, |payment| payment.refund_error.as_deref()) as _,
+        payment.id,
+        payment.order_id,
+        payment.customer_id,
+        payment.status as _,
+        payment.amount.amount,
+        payment.amount.currency,
+        payment.reason,
+        payment.version,
+        payment.ordered_at,
+        payment.refund_requested_at,
+        payment.refund_error,
+        payment.charge_id,
     )
     .execute(tx)
     .await?;
-    Ok(inserted.rows_affected() as usize)
+    Ok(match inserted.rows_affected() {
+        0 => Insertion::WrittenOff,
+        _ => Insertion::Stored,
+    })
 }
 
 /// Stores the changes to a payment that [`lock`] has returned. If a look-up has found nothing new,
