@@ -61,7 +61,7 @@ CREATE TABLE idempotency_keys (
 -- For retention, which deletes the keys that are older than IDEMPOTENCY_RETENTION.
 CREATE INDEX idempotency_keys_oldest ON idempotency_keys (created_at);
 
--- Tells `outboxctl audit` to compare the table `orders` with the outbox, and that no order may have
+-- Makes `outboxctl audit` compare the table `orders` with the outbox, and check that no order has
 -- two events of one type. See "Describe your domain to outboxctl" in docs/deploy.md.
 CREATE FUNCTION outboxctl_aggregates()
 RETURNS TABLE (table_name text, aggregate_type text, each_event_once boolean, unique_column text)

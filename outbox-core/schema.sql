@@ -57,7 +57,7 @@ $$;
 CREATE TRIGGER outbox_events_are_immutable BEFORE UPDATE ON outbox_events
     FOR EACH ROW EXECUTE FUNCTION outbox_events_are_immutable();
 
--- The statement that inserts an event also inserts its delivery. The table has no column for the
+-- The transaction that inserts an event also inserts its delivery. The table has no column for the
 -- state. A delivery is published if `published_at` is set, failed if `failed_at` is set, leased until
 -- `lock_until`, and otherwise pending.
 --
@@ -526,7 +526,7 @@ WITH (fillfactor = 80);
 -- The events that must wait. If the broker held them, its limit of unacknowledged messages would fill
 -- up, and stop every aggregate. The column `reason` is the state, and says what the event waits for:
 -- an earlier event of its aggregate (gap), its first attempt (ready), or its next attempt (retry). An
--- event can be parked in any of these states.
+-- event can begin in any of these states.
 --
 --     gap --- its predecessor takes effect ---> ready --- it fails ---> retry <---+ it fails again
 --                                                 |                      |  +-----+
@@ -882,7 +882,7 @@ $$;
 --
 -- So only two appends wait, and the others fail at once.
 --
--- Both arguments are unused.
+-- The two arguments are unused: no caller passes them.
 CREATE FUNCTION outbox_write_barrier(reconciled_epoch text DEFAULT NULL, is_handler boolean DEFAULT false)
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE

@@ -64,6 +64,8 @@ CREATE TABLE charge_intents (
     -- These three columns are one fact, the *write-off*, and `payment-service write-off` sets them
     -- together: two times, and the text 'written off'. An operator has taken over returning the
     -- money, so the charge must not pay for the order, and the service neither refunds nor reports it.
+    -- If a row has only `abandoned_at`, the charge must not pay for the order either, but the service
+    -- still reports the charge, and still owes the refund.
     abandoned_at       timestamptz,
     closed_at          timestamptz,
     last_error         text,
@@ -226,8 +228,8 @@ CREATE INDEX payments_open_refunds ON payments (refund_requested_at)
     WHERE refund_requested_at IS NOT NULL AND (refund_error IS NOT NULL OR status NOT IN ('declined', 'refunded'));
 CREATE INDEX payments_pending ON payments (checked_at) WHERE status = 'pending';
 
--- Tells `outboxctl audit` to compare the table `payments` with the outbox, that no payment may have
--- two events of one type, and that no order may have two payments.
+-- Makes `outboxctl audit` compare the table `payments` with the outbox, and check that no payment has
+-- two events of one type and that no order has two payments.
 CREATE FUNCTION outboxctl_aggregates()
 RETURNS TABLE (table_name text, aggregate_type text, each_event_once boolean, unique_column text)
 LANGUAGE sql AS $$ VALUES ('payments', 'payment', true, 'order_id') $$;

@@ -4,12 +4,7 @@
 //! changes, whether a refund is needed, and when to look the charge up again. Nothing here does
 //! I/O, so you can test the rules without a database or a gateway.
 //!
-//! ```text
-//! pending --> captured --> refund_pending --> refunded
-//!    |            |                              ^
-//!    v            +------------------------------+
-//! declined
-//! ```
+//! schema.sql has the diagram of the statuses, above the table `payments`.
 
 use std::time::Duration;
 

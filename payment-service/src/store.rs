@@ -76,11 +76,7 @@ pub async fn insert(tx: &mut PgConnection, payment: &Payment) -> sqlx::Result<In
     // - A write-off, which says that an operator has taken the refund over. Without the write-off,
     //   a customer who was paid back by hand would get a refund as well.
     //
-    // The statement asks two questions about a write-off. `abandoned_at` says that the charge must
-    // not pay for the order, and is all that an intent's `is_written_off` looks at. `closed_at` with
-    // a `last_error` says that the service must not refund the charge either. The command
-    // `write-off` sets all three columns. If an intent has only `abandoned_at`, the service still
-    // owes the refund.
+    // schema.sql explains the three columns of an intent's write-off.
     let inserted = sqlx::query!(
         r#"
         WITH intent AS (

@@ -161,7 +161,7 @@ async fn lock_payment(tx: &mut PgConnection, id: Uuid) -> sqlx::Result<Option<Re
 }
 
 /// Marks the locked intent or payment. An intent's write-off takes three columns, which
-/// `store::insert` explains.
+/// schema.sql explains.
 async fn mark_written_off(tx: &mut PgConnection, id: Uuid) -> sqlx::Result<()> {
     sqlx::query!(
         r#"
