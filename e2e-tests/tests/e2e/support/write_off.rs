@@ -2,12 +2,10 @@
 
 use e2e_tests::Pair;
 use test_support::outboxctl::{CtlOutput, capture};
-use test_support::{program, workspace};
-use tokio::process::Command;
-use tokio::time::timeout;
+use test_support::processes::run_to_end;
 use uuid::Uuid;
 
-use super::WAIT_TIMEOUT;
+use super::monitoring::read;
 
 /// Which of the runbook's two commands to run.
 #[derive(Clone, Copy)]
@@ -19,7 +17,7 @@ pub enum Mode {
 /// Runs the runbook's command for compose, without a gateway and with addresses on which nobody can
 /// listen.
 pub async fn run_write_off(database_url: &str, payment: Uuid, mode: Mode) -> CtlOutput {
-    let runbook = std::fs::read_to_string(workspace().join("docs/runbook.md")).unwrap();
+    let runbook = read("docs/runbook.md");
     let in_container = "docker compose exec payment-service payment-service ";
     let lines: Vec<&str> = runbook
         .lines()
@@ -33,16 +31,13 @@ pub async fn run_write_off(database_url: &str, payment: Uuid, mode: Mode) -> Ctl
     };
     let arguments = arguments.replace("\"$PAYMENT_ID\"", &payment.to_string());
 
-    let mut command = Command::new(program("payment-service").await.unwrap());
-    command
-        .args(arguments.split(' '))
-        .env_clear()
-        .env("DATABASE_URL", database_url)
-        .env("HTTP_ADDR", "192.0.2.1:8080")
-        .env("ADMIN_ADDR", "192.0.2.1:9080")
-        .kill_on_drop(true);
-    let output = timeout(WAIT_TIMEOUT, command.output()).await;
-    capture(output.unwrap().unwrap())
+    let arguments: Vec<&str> = arguments.split(' ').collect();
+    let settings = [
+        ("DATABASE_URL", database_url),
+        ("HTTP_ADDR", "192.0.2.1:8080"),
+        ("ADMIN_ADDR", "192.0.2.1:9080"),
+    ];
+    capture(run_to_end("payment-service", &arguments, &settings).await)
 }
 
 /// Writes off a payment that `outboxctl status` reports.
