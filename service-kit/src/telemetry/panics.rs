@@ -25,7 +25,10 @@ pub fn install_hook(queue: Weak<NonBlocking>) {
     let has_own_hook = !std::ptr::eq(&*previous_hook, &*default_hook);
     set_hook(Box::new(move |panic| {
         match queue.upgrade() {
-            Some(queue) => _ = logs::writer(&queue).write_all(describe(panic).as_bytes()),
+            Some(queue) => {
+                let message = describe(panic, has_own_hook);
+                let _ = logs::writer(&queue).write_all(message.as_bytes());
+            }
             None => default_hook(panic),
         }
         if has_own_hook {
@@ -34,10 +37,17 @@ pub fn install_hook(queue: Weak<NonBlocking>) {
     }));
 }
 
-fn describe(panic: &PanicHookInfo<'_>) -> String {
+fn describe(panic: &PanicHookInfo<'_>, has_own_hook: bool) -> String {
     let thread = std::thread::current();
     let name = thread.name().unwrap_or("<unnamed>");
-    let backtrace = Backtrace::capture();
+    // An application's hook may call the default hook, which holds the standard library's lock on
+    // backtraces while it writes. If that write blocks, a capture here would block too. So we leave
+    // the backtrace to the application's hook.
+    let backtrace = if has_own_hook {
+        Backtrace::disabled()
+    } else {
+        Backtrace::capture()
+    };
     match backtrace.status() {
         BacktraceStatus::Captured => format!("thread '{name}' {panic}\n{backtrace}\n"),
         _ => format!("thread '{name}' {panic}\n"),

@@ -56,7 +56,12 @@ async fn with_an_unread_log_each_request_that_panics_gets_its_response() {
 #[tokio::test]
 async fn a_hook_of_the_application_that_an_unread_log_blocks_stops_no_other_request() {
     let (_unread, log) = std::io::pipe().unwrap();
-    let settings = [("OWN_PANIC_HOOK", "true"), ("TOKIO_WORKER_THREADS", "2")];
+    let settings = [
+        ("OWN_PANIC_HOOK", "true"),
+        ("TOKIO_WORKER_THREADS", "2"),
+        // The blocked hook holds the lock that each backtrace needs.
+        ("RUST_BACKTRACE", "1"),
+    ];
     let service = LoggingService::start_program(NOTES, &settings, log).await;
     let url = format!("{}/panics", service.http);
     let http = http_client();
