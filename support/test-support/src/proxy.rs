@@ -259,7 +259,13 @@ mod tests {
         let mut before = client(&proxy).await;
         ping(&mut before).await.unwrap();
         proxy.refuse(true);
-        assert!(ping(&mut client(&proxy).await).await.is_err());
+        // The proxy resets the connection on its own thread. So the reset can arrive during the
+        // ping, or even before `connect` has returned.
+        let connect_and_ping = async {
+            let mut new = TcpStream::connect(("127.0.0.1", proxy.port())).await?;
+            ping(&mut new).await
+        };
+        assert!(connect_and_ping.await.is_err());
         ping(&mut before).await.unwrap();
         proxy.refuse(false);
         ping(&mut client(&proxy).await).await.unwrap();
