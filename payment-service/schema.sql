@@ -114,6 +114,8 @@ CREATE TABLE payments (
     refund_error        text,
     -- Set by `payment-service write-off`, or inherited from an intent that was written off. From then
     -- on the service requests no refund for this payment, and no longer reports one as missing.
+    -- Such a charge must not pay for the order, so the command refuses a pending payment that has no
+    -- `refund_requested_at`.
     written_off_at      timestamptz,
 
     -- The sequence of the payment's last event. A pending payment has no event yet, and has version 0.

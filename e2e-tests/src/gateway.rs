@@ -153,6 +153,17 @@ impl MockGateway {
         self.server.is_held.send_replace(false);
     }
 
+    /// Answers each `GET` with 403, as for an API key that may not read, until
+    /// [`Self::allow_look_ups`].
+    pub fn forbid_look_ups(&self) {
+        self.server.books().forbids_look_ups = true;
+    }
+
+    /// Undoes [`Self::forbid_look_ups`].
+    pub fn allow_look_ups(&self) {
+        self.server.books().forbids_look_ups = false;
+    }
+
     /// Changes the charges of an order without a request, as a bank or a person in the provider's
     /// dashboard does.
     pub fn set_status(&self, order_id: Uuid, status: &'static str) {
@@ -226,6 +237,7 @@ struct Books {
     calls: Vec<Call>,
     attempts: HashMap<(String, bool), usize>,
     look_ups: Vec<Uuid>,
+    forbids_look_ups: bool,
     effects: Vec<(String, Value)>,
 }
 
@@ -251,6 +263,9 @@ async fn handle(
     body: Bytes,
 ) -> Response {
     if method == Method::GET {
+        if server.books().forbids_look_ups {
+            return StatusCode::FORBIDDEN.into_response();
+        }
         return Json(server.read(parameters).await).into_response();
     }
     let key = headers

@@ -88,7 +88,7 @@ pub enum Command {
     Audit(crate::audit::Options),
     /// Take over the refund of a payment that `outboxctl status` reports, so that the service
     /// neither refunds nor reports the payment any more. The exit code is 1 if the payment is
-    /// unknown or is not reported.
+    /// unknown, is not reported, or can still pay for its order.
     ///
     /// Set DATABASE_URL, or give its flag before `write-off`.
     WriteOff(crate::write_off::Options),

@@ -40,6 +40,12 @@ pub enum WriteOffError {
          keep a later refund from the customer"
     )]
     NotReported,
+    #[error(
+        "this payment is pending and can still pay for its order, so nothing was changed. Repair the \
+         gateway, and the service settles the payment by itself. Or first run `order-service cancel \
+         {order_id} --yes`, and repeat the write-off when payment-service has received the cancellation"
+    )]
+    MayPayOrder { order_id: Uuid },
     #[error(transparent)]
     Outbox(#[from] outbox_core::Error),
     #[error("a request to the database failed")]
@@ -106,6 +112,12 @@ pub async fn write_off(tx: &mut PgConnection, options: &Options) -> Result<Summa
         // Suppose that a typo names the payment of order 42, which is paid. If we wrote that payment
         // off and the customer cancelled next week, there would be no refund and no alert.
         None => return Err(WriteOffError::NotReported),
+        // The same would happen if the payment of order 42 is pending, and is reported only because
+        // the gateway does not answer. The next answer may be "captured", which pays the order.
+        Some(_) if record.may_pay_order => {
+            let order_id = record.order_id;
+            return Err(WriteOffError::MayPayOrder { order_id });
+        }
         Some(_) if options.yes => {
             mark_written_off(tx, id).await?;
             Outcome::WrittenOff
@@ -127,6 +139,9 @@ struct Record {
     currency: String,
     charge_id: Option<String>,
     is_written_off: bool,
+    /// True if the charge could pay for the order even after a write-off. A pending payment can,
+    /// until its refund is requested. An intent cannot, because its write-off declines the order.
+    may_pay_order: bool,
 }
 
 async fn lock_intent(tx: &mut PgConnection, id: Uuid) -> sqlx::Result<Option<Record>> {
@@ -134,7 +149,8 @@ async fn lock_intent(tx: &mut PgConnection, id: Uuid) -> sqlx::Result<Option<Rec
         Record,
         r#"
         SELECT order_id, amount, currency, charge_id,
-               closed_at IS NOT NULL AND last_error IS NOT NULL AS "is_written_off!"
+               closed_at IS NOT NULL AND last_error IS NOT NULL AS "is_written_off!",
+               false AS "may_pay_order!"
         FROM charge_intents
         WHERE payment_id = $1
         FOR UPDATE
@@ -149,7 +165,8 @@ async fn lock_payment(tx: &mut PgConnection, id: Uuid) -> sqlx::Result<Option<Re
     sqlx::query_as!(
         Record,
         r#"
-        SELECT order_id, amount, currency, charge_id, written_off_at IS NOT NULL AS "is_written_off!"
+        SELECT order_id, amount, currency, charge_id, written_off_at IS NOT NULL AS "is_written_off!",
+               status = 'pending' AND refund_requested_at IS NULL AS "may_pay_order!"
         FROM payments
         WHERE id = $1
         FOR UPDATE

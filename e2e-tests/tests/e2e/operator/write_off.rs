@@ -1,6 +1,8 @@
 //! `payment-service write-off`, which needs the service's database and no gateway. The races with a
 //! running attempt are tested in payment-service.
 
+use std::time::Duration;
+
 use e2e_tests::{MockGateway, Pair, Reply};
 use test_support::outboxctl::CtlOutput;
 use test_support::rows::run;
@@ -11,10 +13,16 @@ use uuid::Uuid;
 use crate::payments::money::{
     allow_payments, await_alert, charged_dead_letter, pair, resolve_dead_letter,
 };
-use crate::support::orders::paid;
+use crate::support::orders::{event_of, paid};
 use crate::support::outboxctl::payments_ctl;
 use crate::support::write_off::{Mode, run_write_off, write_off};
 use crate::upgrade::build_previous_release;
+
+/// Makes everything that waits for the gateway old enough to be reported.
+const WEEKS_PASS: &str = "
+    UPDATE charge_intents SET created_at = created_at - interval '3 weeks';
+    UPDATE payments SET checked_at = checked_at - interval '3 weeks',
+                        refund_requested_at = refund_requested_at - interval '3 weeks'";
 
 #[track_caller]
 fn assert_prints(output: &CtlOutput, code: i32, texts: &[&str]) {
@@ -113,6 +121,127 @@ async fn a_write_off_refuses_an_unknown_id_and_a_healthy_payment() {
 
     pair.cancel(order).await;
     pair.await_status(order, "refunded").await;
+}
+
+/// Each order gets another kind of line from `outboxctl_problems()`, and its amount tells the gateway
+/// what to do.
+#[tokio::test]
+#[ignore = "long drill"]
+async fn no_kind_of_problem_lets_a_charge_that_is_written_off_pay_for_its_order() {
+    const REJECTED_REFUND: i64 = 101;
+    const UNANSWERED_REFUND: i64 = 102;
+    const PENDING_REFUND: i64 = 103;
+    const PENDING_CHARGE: i64 = 104;
+    const UNANSWERED_CHARGE: i64 = 105;
+    const NEVER: Duration = Duration::from_hours(1);
+    let gateway = MockGateway::start(|call| match (call.amount(), call.is_refund()) {
+        (REJECTED_REFUND, true) => Reply::Rejected("balance_insufficient"),
+        (UNANSWERED_REFUND, true) => Reply::Status(503),
+        (PENDING_REFUND, true) | (PENDING_CHARGE, false) => Reply::Pending(NEVER),
+        (UNANSWERED_CHARGE, false) => Reply::DoneWithStatus(500),
+        _ => Reply::Done,
+    })
+    .await;
+    let pair = pair(&gateway).start().await;
+    let db = &pair.payments_db;
+
+    let (dead_letter, created) = charged_dead_letter(&pair).await;
+    allow_payments(&pair).await;
+    gateway.forbid_look_ups();
+    let unanswered = pair.place(UNANSWERED_CHARGE, "EUR").await.id;
+    let pending = pair.place(PENDING_CHARGE, "EUR").await.id;
+    let mut lines = vec![
+        (dead_letter, "has no payment and is not refunded"),
+        (unanswered, "has no known outcome"),
+    ];
+    for (amount, line) in [
+        (REJECTED_REFUND, "is not refunded: balance_insufficient"),
+        (UNANSWERED_REFUND, "is not refunded: no outcome yet"),
+        (PENDING_REFUND, "is not refunded: the refund is pending"),
+    ] {
+        let order = pair.place(amount, "EUR").await.id;
+        pair.await_status(order, "paid").await;
+        pair.cancel(order).await;
+        lines.push((order, line));
+    }
+    let payments = "SELECT status, refund_requested_at IS NOT NULL AS is_requested,
+                           refund_error IS NOT NULL AS has_error FROM payments ORDER BY amount";
+    let expected = [
+        "captured,t,t",
+        "captured,t,f",
+        "refund_pending,t,f",
+        "pending,f,f",
+    ];
+    await_rows(db, payments, &expected).await;
+    await_rows(db, "SELECT count(*) FROM charge_intents", &["2"]).await;
+    run(db, WEEKS_PASS).await;
+
+    // The operator tries to write each line off.
+    let ctl = payments_ctl(&pair);
+    for (order, line) in &lines {
+        ctl.await_problem(&format!("for order {order} {line}"))
+            .await;
+        write_off(&pair, event_of(&pair, *order, "OrderCreated").await).await;
+    }
+    let payment = event_of(&pair, pending, "OrderCreated").await;
+    let refusal = run_write_off(&pair.payments_url, payment, Mode::Yes).await;
+    assert_prints(&refusal, 1, &["can still pay for its order"]);
+
+    // The gateway answers again, and has the money of every order.
+    gateway.set_status(pending, "captured");
+    gateway.allow_look_ups();
+    resolve_dead_letter(&pair, "retry", created).await;
+    pair.await_status(pending, "paid").await;
+
+    // Only the payment that was refused has paid for its order, and it is still refundable.
+    pair.cancel(pending).await;
+    pair.await_status(pending, "refunded").await;
+    assert_eq!(gateway.statuses_of(pending), ["refunded"]);
+    pair.await_status(dead_letter, "declined").await;
+    pair.await_status(unanswered, "declined").await;
+    let waiting =
+        "SELECT event_type FROM inbox_timeouts UNION ALL SELECT event_type FROM parked_events";
+    await_rows(db, waiting, &[]).await;
+    for (order, line) in lines {
+        if [dead_letter, unanswered].contains(&order) {
+            assert!(pair.api.cancel(order).await.is_err(), "{line}");
+        } else {
+            assert_eq!(pair.cancel(order).await.status, "cancelled", "{line}");
+        }
+        assert_eq!(gateway.statuses_of(order), ["captured"], "{line}");
+    }
+    await_rows(db, "SELECT * FROM outboxctl_problems()", &[]).await;
+}
+
+#[tokio::test]
+async fn a_pending_payment_is_written_off_only_after_its_order_is_cancelled() {
+    let gateway = MockGateway::start(|call| match call.is_refund() {
+        true => Reply::Status(403),
+        false => Reply::Pending(Duration::from_hours(1)),
+    })
+    .await;
+    gateway.forbid_look_ups();
+    let pair = pair(&gateway).start().await;
+    let db = &pair.payments_db;
+    let order = pair.place(100, "EUR").await.id;
+    let state = "SELECT status, refund_requested_at IS NOT NULL FROM payments";
+    await_rows(db, state, &["pending,f"]).await;
+    run(db, WEEKS_PASS).await;
+    let payment = pair.payment_of(order).await.unwrap().id;
+
+    for mode in [Mode::DryRun, Mode::Yes] {
+        let refusal = run_write_off(&pair.payments_url, payment, mode).await;
+        let cancel = format!("order-service cancel {order}");
+        assert_prints(&refusal, 1, &["Repair the gateway", &cancel]);
+    }
+    pair.cancel(order).await;
+    await_rows(db, state, &["pending,t"]).await;
+    write_off(&pair, payment).await;
+
+    gateway.set_status(order, "captured");
+    gateway.allow_look_ups();
+    let answered = "SELECT status FROM payments WHERE checked_at > now() - interval '1 hour'";
+    await_rows(db, answered, &["pending"]).await;
 }
 
 #[tokio::test]
