@@ -182,7 +182,9 @@ impl Settlement {
         payment.follow(report);
         outbox::append_since(tx, context, payment, old_version)?;
 
-        if let (None, Some(error)) = (old_error, &payment.refund_error) {
+        if let (None, Some(error)) = (old_error, &payment.refund_error)
+            && payment.written_off_at.is_none()
+        {
             tracing::error!(
                 payment_id = %payment.id, order_id = %payment.order_id, correlation_id = context.correlation_id, error,
                 "a payment is not refunded; outboxctl status reports it until it is"

@@ -287,6 +287,8 @@ async fn the_retry_of_a_dead_letter_refunds_no_charge_that_is_written_off() {
     .await;
     assert_eq!(gateway.statuses_of(order), ["captured"]);
     assert_audits_pass(&pair, &gateway, 1).await;
+    let log = pair.payments[0].log();
+    assert!(!log.contains("a payment is not refunded"), "{log}");
 }
 
 #[tokio::test]
