@@ -41,6 +41,37 @@ CREATE INDEX orders_newest ON orders (created_at DESC, id DESC);
 CREATE INDEX orders_newest_by_customer ON orders (customer_id, created_at DESC, id DESC);
 CREATE INDEX orders_newest_by_status ON orders (status, created_at DESC, id DESC);
 
+-- The outbox has a blind spot: other services hear only of the changes whose author appends an event.
+-- Without this trigger:
+--
+-- 1. Order 42 is paid. To help its customer, an operator runs UPDATE orders SET status = 'cancelled'.
+-- 2. There is no OrderCancelled, so payment-service keeps the money.
+-- 3. No audit objects, because every event that exists has taken effect. Even a proper cancellation
+--    does nothing now, because the order seems to be cancelled already.
+--
+-- Each event has a version of its own, so a change under the same version has no event, and the
+-- trigger refuses it. If other services act on columns of your own tables, guard those in the same way.
+--
+-- The trigger stops a mistake, and not a person who is determined: docs/limits.md says what it misses.
+-- A transaction that must correct an order without an event, as src/repair.rs does after a restore,
+-- says so with SET LOCAL orders.allow_change_without_event = on.
+CREATE FUNCTION refuse_change_without_event() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    IF (NEW.status, NEW.amount, NEW.currency) IS DISTINCT FROM (OLD.status, OLD.amount, OLD.currency)
+       AND current_setting('orders.allow_change_without_event', true) IS DISTINCT FROM 'on'
+    THEN
+        RAISE restrict_violation USING
+            MESSAGE = format('this change of order %s has no event, so no money would follow it. '
+                             'To cancel and refund an order, run: order-service cancel', OLD.id),
+            HINT = 'After a loss of data, or in a migration, see "Correct an order by hand" in docs/runbook.md.';
+    END IF;
+    RETURN NEW;
+END $$;
+
+-- The service raises the version with each change, so its changes do not even call the function.
+CREATE TRIGGER refuse_change_without_event BEFORE UPDATE ON orders
+FOR EACH ROW WHEN (NEW.version = OLD.version) EXECUTE FUNCTION refuse_change_without_event();
+
 -- The first request with each Idempotency-Key. The key commits together with its order, so a client
 -- that repeats POST /orders gets that order back, and places no second one.
 CREATE TABLE idempotency_keys (

@@ -1,8 +1,9 @@
 //! The command `order-service cancel`, with which an operator cancels any customer's order.
 //!
-//! The HTTP API lets only the customer cancel an order. And an `UPDATE` by hand would append no
-//! event, so payment-service would never refund the money. This command calls the same function as
-//! the route, and needs only the database: the relay that is already running publishes the event.
+//! The HTTP API lets only the customer cancel an order. And the database refuses an `UPDATE` by
+//! hand, because without an event payment-service would never refund the money. This command calls
+//! the same function as the route, and needs only the database: the relay that is already running
+//! publishes the event.
 
 use std::io::{Write, stderr, stdout};
 use std::process::ExitCode;

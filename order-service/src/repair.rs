@@ -37,6 +37,11 @@ impl Repairer for OrderRepairer {
             unknown => return Err(format!("this release does not know {unknown}").into()),
         };
         let id: Uuid = event.aggregate.key.parse()?;
+        // The table refuses a new status under the same version, and an operator who began to repair
+        // the order by hand may have set the version already. schema.sql explains that rule.
+        sqlx::query!("SET LOCAL orders.allow_change_without_event = on")
+            .execute(&mut **tx)
+            .await?;
         let updated = sqlx::query!(
             "UPDATE orders SET status = $2, version = $3, updated_at = $4 WHERE id = $1",
             id,

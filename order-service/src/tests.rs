@@ -1,24 +1,25 @@
-//! The order's transitions and handlers, without a broker.
+//! The order's transitions, handlers and repairer, without a broker.
 
 use std::time::Duration;
 
 use axum::response::IntoResponse;
-use outbox_core::testing::TestInbox;
-use outbox_core::{EventContext, Outbox, Outcome};
+use outbox_core::testing::{TestInbox, envelope};
+use outbox_core::{BoxError, Envelope, EventContext, Outbox, Outcome, Repairer};
 use service_kit::http::Caller;
-use sqlx::PgPool;
 use sqlx::postgres::PgPoolOptions;
+use sqlx::{AssertSqlSafe, PgPool};
 use test_support::contracts::assert_handlers;
 use time::OffsetDateTime;
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
 use crate::commands::{Placed, Request, cancel_order, place_order};
-use crate::events::Money;
+use crate::events::{Money, OrderCancelled};
 use crate::group_commit::GroupCommit;
 use crate::handler::{self, PaymentCaptured, PaymentEventHandler};
 use crate::order::Status::{self, Cancelled, Declined, Paid, Pending, Refunded};
 use crate::order::{NewOrder, Order};
+use crate::repair::OrderRepairer;
 use crate::store;
 
 fn request(amount: i64, key: Option<&str>) -> Request {
@@ -123,6 +124,65 @@ async fn two_payments_in_one_commit_pay_their_order_once() {
         events.fetch_all(&db).await.unwrap(),
         ["OrderCreated", "OrderPaid", "OrderCancelled"]
     );
+}
+
+/// Changes an order as a person with psql would.
+async fn update_by_hand(db: &PgPool, id: Uuid, change: &str) -> sqlx::Result<()> {
+    let update = AssertSqlSafe(format!("UPDATE orders SET {change} WHERE id = $1"));
+    sqlx::query(update).bind(id).execute(db).await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_database_refuses_a_change_that_has_no_event() {
+    let db = database().await;
+    let outbox = Outbox::new(db.clone());
+    for (status, change) in [
+        ("paid", "status = 'cancelled'"),
+        ("paid", "status = 'refunded'"),
+        ("declined", "status = 'paid'"),
+        ("declined", "status = 'pending'"),
+        ("pending", "amount = 50"),
+        ("pending", "currency = 'USD'"),
+    ] {
+        let request = request(100, None);
+        place_order(&outbox, &request).await.unwrap();
+        let start = format!("status = '{status}', version = 2");
+        update_by_hand(&db, request.id, &start).await.unwrap();
+
+        let error = update_by_hand(&db, request.id, change).await.unwrap_err();
+
+        for text in ["has no event", "order-service cancel"] {
+            assert!(error.to_string().contains(text), "{change}: {error}");
+        }
+        // Other columns may change, for example to erase personal data.
+        let erase = "customer_id = gen_random_uuid()";
+        update_by_hand(&db, request.id, erase).await.unwrap();
+    }
+}
+
+/// Gives the repairer an event, as the library does after a restore.
+async fn repair(db: &PgPool, event: &Envelope) -> Result<(), BoxError> {
+    let mut tx = Outbox::new(db.clone()).begin(&event.context).await?;
+    OrderRepairer.repair(&mut tx, event).await?;
+    Ok(tx.commit().await?)
+}
+
+#[tokio::test]
+async fn the_repairer_completes_an_order_whose_version_an_operator_has_set() {
+    let db = database().await;
+    let request = request(100, None);
+    let order_id = request.id;
+    place_order(&Outbox::new(db.clone()), &request)
+        .await
+        .unwrap();
+    update_by_hand(&db, order_id, "version = 2").await.unwrap();
+
+    let cancelled = envelope(order_id, 2, &OrderCancelled { order_id }).unwrap();
+    repair(&db, &cancelled).await.unwrap();
+
+    let order = store::find(&db, order_id).await.unwrap().unwrap();
+    assert_eq!((order.status, order.version), (Cancelled, 2));
 }
 
 #[tokio::test]

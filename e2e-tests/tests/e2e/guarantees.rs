@@ -111,6 +111,10 @@ async fn the_checker_finds_every_kind_of_violation() {
         .execute(peer)
         .await
         .unwrap();
+    sqlx::query("DROP TRIGGER refuse_change_without_event ON orders")
+        .execute(db)
+        .await
+        .unwrap();
     for (db, damage, about) in [
         (db, "UPDATE orders SET status = 'declined' WHERE id = $1", orders[0]),
         (db, "UPDATE orders SET version = version + 1 WHERE id = $1", orders[1]),

@@ -1,7 +1,7 @@
 //! `order-service cancel`, which needs the service's database and no token.
 
 use e2e_tests::Pair;
-use sqlx::PgPool;
+use sqlx::{AssertSqlSafe, Connection, Executor, PgConnection, PgPool};
 use test_support::outboxctl::{CtlOutput, capture};
 use test_support::{Postgres, await_rows, new_database, program};
 use tokio::process::Command;
@@ -10,6 +10,7 @@ use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::orders::paid;
+use crate::support::pages::sql_blocks;
 
 const CANCELLATIONS: &str =
     "SELECT count(*) FROM outbox_events WHERE event_type = 'OrderCancelled'";
@@ -64,6 +65,38 @@ async fn an_operator_cancels_an_order_once_and_only_with_yes() {
     assert_one_line(cancel(url, order, &["--yes"]).await, 0, "already refunded");
     assert_eq!(pair.order(order).await.version, refunded.version);
     pair.assert_guarantees(&[order, declined].into()).await;
+}
+
+#[tokio::test]
+async fn an_order_that_was_cancelled_by_sql_is_refunded_after_the_runbooks_correction() {
+    let pair = Pair::start().await;
+    let url = &pair.orders_url;
+    let order = pair.place(100, "EUR").await.id;
+    pair.await_status(order, "paid").await;
+    let [read_payment, correction] = sql_blocks("docs/runbook.md", "Correct an order by hand")
+        .map(|sql| sql.replace("0197a5c0-0000-7000-8000-000000000042", &order.to_string()));
+    let mut psql = PgConnection::connect(url).await.unwrap();
+    let mistake = correction.replace("'paid'", "'cancelled'");
+    psql.execute(AssertSqlSafe(mistake)).await.unwrap();
+    assert_one_line(cancel(url, order, &["--yes"]).await, 0, "already cancelled");
+
+    let read_payment = read_payment.replace(';', "");
+    await_rows(&pair.payments_db, &read_payment, &["captured,,100,EUR"]).await;
+    // Like the role of a deployed service, this role is no superuser and does not own the table.
+    let as_service = "GRANT SELECT ON orders TO pg_write_all_data; SET ROLE pg_write_all_data";
+    psql.execute(as_service).await.unwrap();
+    psql.execute(AssertSqlSafe(correction)).await.unwrap();
+
+    let next_mistake = psql.execute("UPDATE orders SET status = 'cancelled'").await;
+    assert!(
+        next_mistake
+            .unwrap_err()
+            .to_string()
+            .contains("has no event")
+    );
+    assert_one_line(cancel(url, order, &["--yes"]).await, 0, "now cancelled");
+    pair.await_status(order, "refunded").await;
+    pair.assert_guarantees(&[order].into()).await;
 }
 
 #[tokio::test]

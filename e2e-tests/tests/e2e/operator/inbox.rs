@@ -9,11 +9,11 @@ use test_support::outboxctl::{fits_80_columns, kinds, uuid};
 use test_support::things::run;
 use uuid::Uuid;
 
-use crate::support::monitoring::runbook_sql;
 use crate::support::orders::{
     allow_charges, await_processed, event_of, paid, publish_order_event, refuse_charges_of,
 };
 use crate::support::outboxctl::payments_ctl;
+use crate::support::pages::sql_blocks;
 
 /// A pair that cannot charge until [`allow_charges`], with three orders whose charges are dead
 /// letters, each with a cancellation behind it.
@@ -302,7 +302,9 @@ async fn the_runbook_fills_a_skipped_sequence_and_the_next_event_takes_effect() 
     let parked = "SELECT aggregate_sequence, reason FROM parked_events";
     await_rows(&pair.payments_db, parked, &["4,gap"]).await;
 
-    let fill = runbook_sql("InboxEventsMissing", order)
+    let [fill] = sql_blocks("docs/runbook.md", "InboxEventsMissing");
+    let fill = fill
+        .replace("0197a5c0-0000-7000-8000-000000000001", &order.to_string())
         .replace("=> 2,", "=> 3,")
         .replace("Sequence2", "Sequence3");
     run(&pair.orders_db, &fill).await;

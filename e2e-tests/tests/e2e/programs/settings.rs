@@ -176,17 +176,20 @@ async fn a_row_of_a_newer_release_is_a_500_that_is_logged_once() {
     )
     .await
     .json();
-    let newer = "ALTER TABLE orders DROP CONSTRAINT orders_status_is_known; UPDATE orders SET status = 'shipped'";
+    let newer = "ALTER TABLE orders DROP CONSTRAINT orders_status_is_known; UPDATE orders SET status = 'of_a_newer_release', version = 2";
     run(&PgPool::connect(&database).await.unwrap(), newer).await;
     let path = format!("/orders/{}", order["id"].as_str().unwrap());
     let problem = send(http_client().get(service.url(&path)))
         .await
         .problem(500);
-    assert!(!problem.to_string().contains("shipped"), "{problem}");
+    assert!(
+        !problem.to_string().contains("of_a_newer_release"),
+        "{problem}"
+    );
     eventually(
         WAIT_TIMEOUT,
         "one line names the value",
-        async || match service.log().matches("shipped").count() {
+        async || match service.log().matches("of_a_newer_release").count() {
             1 => Ok(()),
             lines => Err(lines),
         },

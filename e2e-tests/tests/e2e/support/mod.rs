@@ -8,6 +8,7 @@ pub mod monitoring;
 pub mod nats_users;
 pub mod orders;
 pub mod outboxctl;
+pub mod pages;
 pub mod role;
 pub mod write_off;
 

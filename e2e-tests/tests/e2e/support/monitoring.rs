@@ -59,15 +59,6 @@ pub fn without_variables(query: &str) -> String {
         .replace("$__rate_interval", "1m")
 }
 
-/// The first SQL statement that the runbook gives for `alert`, with `id` in place of the example's.
-pub fn runbook_sql(alert: &str, id: uuid::Uuid) -> String {
-    let runbook = read("docs/runbook.md");
-    let (_, section) = runbook.split_once(&format!("## {alert}")).unwrap();
-    let (_, block) = section.split_once("```sql").unwrap();
-    let (sql, _) = block.split_once("```").unwrap();
-    sql.replace("0197a5c0-0000-7000-8000-000000000001", &id.to_string())
-}
-
 #[test]
 fn the_documentation_lists_the_metrics_of_the_gateway() {
     let table = metrics::markdown_table(ALL);
