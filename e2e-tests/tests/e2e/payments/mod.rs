@@ -2,6 +2,7 @@
 
 mod contract;
 mod gateway;
+mod gateway_move;
 pub mod money;
 mod providers;
 mod stripe;
