@@ -397,8 +397,18 @@ impl Transaction {
 
     /// Inserts the appended events, and then rolls the transaction back. A readiness probe can use
     /// this to check that appending works, without publishing anything.
+    ///
+    /// # Errors
+    /// The same as for [`commit`](Self::commit), including the violation of a deferred constraint.
     pub async fn dry_run(mut self) -> Result<(), Error> {
+        if matches!(self.writer, Writer::NewAggregates) {
+            ensure_aggregates_are_new(&self.events)?;
+        }
         insert(&mut self.inner, &self.events).await?;
+        // PostgreSQL checks a deferred constraint at the commit, which never comes here.
+        sqlx::query("SET CONSTRAINTS ALL IMMEDIATE")
+            .execute(&mut *self.inner)
+            .await?;
         Ok(self.inner.rollback().await?)
     }
 }

@@ -6,7 +6,7 @@ use outbox_core::{AggregateId, Error, EventContext, HandlerError, Outbox, WriteR
 use serde_json::json;
 use sqlx::ConnectOptions;
 use sqlx::postgres::PgPoolOptions;
-use test_support::things::{TestOutbox, ThingHappened, WAIT_TIMEOUT, context, drain};
+use test_support::things::{TestOutbox, ThingHappened, WAIT_TIMEOUT, context, drain, run};
 use test_support::{Proxy, eventually};
 use uuid::Uuid;
 
@@ -367,4 +367,30 @@ async fn an_error_says_whether_a_retry_can_help() {
 
     fixture.db.close().await;
     assert!(append_first_event().await.unwrap_err().is_transient());
+}
+
+#[tokio::test]
+async fn a_dry_run_fails_where_the_commit_would_and_stores_nothing() {
+    let fixture = TestOutbox::new().await;
+    let table =
+        "CREATE TABLE things (id int PRIMARY KEY, parent int REFERENCES things INITIALLY DEFERRED)";
+    run(&fixture.db, table).await;
+    let outbox = Outbox::new(fixture.db.clone());
+    let dry_run = async |parent: i32, sequence| {
+        let mut tx = outbox.begin_new(&context()).await.unwrap();
+        sqlx::query("INSERT INTO things VALUES (1, $1)")
+            .bind(parent)
+            .execute(&mut *tx)
+            .await
+            .unwrap();
+        tx.append(1, sequence, &ThingHappened(json!({}))).unwrap();
+        tx.dry_run().await
+    };
+
+    dry_run(1, 1).await.unwrap();
+    let no_parent = format!("{:?}", dry_run(2, 1).await);
+    assert!(no_parent.contains("things_parent_fkey"), "{no_parent}");
+    let not_new = dry_run(1, 2).await;
+    assert!(matches!(not_new, Err(Error::NotNew)), "{not_new:?}");
+    assert_eq!(fixture.count("true").await, 0);
 }
