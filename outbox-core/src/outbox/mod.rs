@@ -404,7 +404,7 @@ impl Transaction {
         if matches!(self.writer, Writer::NewAggregates) {
             ensure_aggregates_are_new(&self.events)?;
         }
-        insert(&mut self.inner, &self.events).await?;
+        insert_uncounted(&mut self.inner, &self.events).await?;
         // PostgreSQL checks a deferred constraint at the commit, which never comes here.
         sqlx::query("SET CONSTRAINTS ALL IMMEDIATE")
             .execute(&mut *self.inner)
@@ -574,6 +574,16 @@ pub(crate) fn ensure_open(tx: &PgConnection) -> Result<(), Error> {
 }
 
 async fn insert(tx: &mut PgConnection, events: &[NewEvent]) -> Result<(), Error> {
+    insert_uncounted(tx, events).await?;
+    for event in events {
+        metric::count(metric::APPENDED, event.event_type);
+    }
+    Ok(())
+}
+
+/// A dry run calls this function directly. Otherwise the event of a probe would look like real work
+/// to a dashboard or an alert.
+async fn insert_uncounted(tx: &mut PgConnection, events: &[NewEvent]) -> Result<(), Error> {
     ensure_open(tx)?;
     if events.is_empty() {
         // If the caller has ignored a failed statement, PostgreSQL has aborted the transaction, and
@@ -597,9 +607,6 @@ async fn insert(tx: &mut PgConnection, events: &[NewEvent]) -> Result<(), Error>
     if existing > 0 {
         derived::accept_repeated(tx, events, existing).await?;
     }
-    events
-        .iter()
-        .for_each(|event| metric::count(metric::APPENDED, event.event_type));
     Ok(())
 }
 
