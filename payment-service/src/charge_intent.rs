@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use outbox_core::telemetry::error_chain;
 use outbox_core::{EarlierCalls, Envelope, HandlerError, Received, Transaction};
-use sqlx::PgPool;
+use sqlx::{PgExecutor, PgPool};
 use time::OffsetDateTime;
 use uuid::Uuid;
 
@@ -42,13 +42,13 @@ pub struct IntentRow {
     pub requested_at: OffsetDateTime,
 }
 
-/// Commits the intent to charge for an event. Returns `None`, and records nothing, if the order has
-/// a payment.
+/// Inserts the intent to charge for an event, which commits at once if `db` is the pool. Returns
+/// `None`, and records nothing, if the order has a payment.
 ///
 /// If the intent exists already, the statement sets its column `is_repeat`, which is how a retry
 /// learns of an earlier attempt.
 pub async fn insert(
-    db: &PgPool,
+    db: impl PgExecutor<'_>,
     envelope: &Envelope,
     order: &OrderCreated,
 ) -> sqlx::Result<Option<IntentRow>> {

@@ -26,6 +26,7 @@ mod monitor;
 mod orders;
 mod outbox;
 mod payment;
+mod probe;
 mod refund;
 mod settlement;
 mod store;
@@ -108,9 +109,7 @@ async fn start(service: Service, config: Config) -> Result<ExitCode, StartError>
         })
         .with_routes(http::routes)
         .with_routes(move |state| webhook::routes(state, gateway))
-        .with_readiness_probe(|state| async move {
-            Ok(store::find(&state.db, uuid::Uuid::nil()).await.map(drop)?)
-        })
+        .with_readiness_probe(|state| probe::run(state.outbox))
         .serve(config.service)
         .await
 }

@@ -13,9 +13,9 @@ use uuid::Uuid;
 
 use crate::events::Money;
 use crate::gateway::{self, GatewayConfig};
-use crate::handlers;
 use crate::orders::{self, OrderCancelled, OrderCreated};
 use crate::settlement::Settlement;
+use crate::{handlers, probe};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -198,4 +198,21 @@ async fn the_charge_intent_commits_synchronously() {
         inbox.deliver(created.order_id, 1, &created).await.unwrap(),
         Outcome::Applied
     );
+}
+
+#[tokio::test]
+async fn the_probe_fails_if_a_row_of_a_charge_cannot_be_stored_and_leaves_no_row() {
+    let db = database().await;
+    let outbox = Outbox::new(db.clone());
+    run(&db, "CREATE TABLE shops (id int PRIMARY KEY)").await;
+    for table in ["charge_intents", "payments", "outbox_events"] {
+        for rule in ["NOT NULL", "DEFAULT 1 REFERENCES shops INITIALLY DEFERRED"] {
+            run(&db, &format!("ALTER TABLE {table} ADD shop int {rule}")).await;
+            let result = format!("{:?}", probe::run(outbox.clone()).await);
+            assert!(result.contains("shop"), "{table}, {rule}: {result}");
+            run(&db, &format!("ALTER TABLE {table} DROP shop")).await;
+        }
+        probe::run(outbox.clone()).await.unwrap();
+        await_rows(&db, &format!("SELECT count(*) FROM {table}"), &["0"]).await;
+    }
 }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use e2e_tests::{Call, MockGateway, Pair, PairBuilder, Reply, Service};
 use serde_json::{Value, json};
 use test_support::outboxctl::{CtlOutput, capture, kinds};
+use test_support::requests::{send, try_send};
 use test_support::rows::run;
 use test_support::{Postgres, await_rows, eventually, http_client, program};
 use tokio::process::Command;
@@ -506,4 +507,33 @@ async fn a_dead_letter_that_a_restore_brings_back_pays_its_order_with_the_same_c
     await_rows(db, "SELECT status FROM payments", &["captured"]).await;
     assert_eq!(gateway.statuses_of(order), ["captured"]);
     assert_audits_pass(&pair, &gateway, 1).await;
+}
+
+#[tokio::test]
+async fn a_release_that_cannot_store_a_payment_is_never_ready() {
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    let pair = pair(&gateway).start().await;
+    let service = &pair.payments[0];
+    service.kill().await.unwrap();
+    run(
+        &pair.payments_db,
+        "ALTER TABLE payments ADD shop int NOT NULL",
+    )
+    .await;
+
+    service.restart().await.unwrap();
+    eventually(WAIT_TIMEOUT, "the probe names the column", async || {
+        let ready = try_send(http_client().get(service.admin_url("/health/ready"))).await;
+        let ready = ready.map_err(|error| error.to_string())?;
+        assert_eq!(ready.status, 503, "{ready:?}");
+        ready.body.contains("shop").then_some(()).ok_or(ready.body)
+    })
+    .await;
+
+    run(&pair.payments_db, "ALTER TABLE payments DROP shop").await;
+    service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+    assert!(gateway.calls().is_empty() && gateway.look_ups().is_empty());
+    let metrics = send(http_client().get(service.admin_url("/metrics"))).await;
+    let no_payment = r#"outbox_appended_total{event_type="PaymentCaptured"} 0"#;
+    assert!(metrics.body.contains(no_payment), "{metrics:?}");
 }
