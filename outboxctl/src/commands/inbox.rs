@@ -3,8 +3,8 @@
 use base64::prelude::{BASE64_STANDARD, Engine};
 use outbox_core::Envelope;
 use outbox_core::admin::{
-    self, InboxEvent, InboxFilter, InboxMessage, InboxTable, Operator, OperatorError, Resolution,
-    Selection,
+    self, DryRun, InboxEvent, InboxFilter, InboxMessage, InboxTable, Operator, OperatorError,
+    Resolution, Selection,
 };
 use serde_json::json;
 use uuid::Uuid;
@@ -35,7 +35,8 @@ pub enum InboxCommand {
     },
     /// Retry events now, and reset their attempts.
     Retry(ResolveArgs),
-    /// Discard events, so that their aggregates continue without them.
+    /// Discard events, so that their aggregates continue without them. Nothing undoes a discard, not
+    /// even a replay.
     Discard(ResolveArgs),
 }
 
@@ -186,6 +187,9 @@ async fn resolve(
         output.warning(format!(
             "sequences {first} to {last} of {aggregate} never arrived and are skipped"
         ));
+    }
+    if resolution == Resolution::Discard && args.confirm.dry_run() == DryRun::Yes {
+        output.warning("Nothing undoes a discard, not even a replay.");
     }
     for (event, reason) in result.refused {
         output.problem(format!(

@@ -62,7 +62,7 @@ impl Repair {
                 "The consumer tries these events again. Fix the cause of the failure first, or the events will fail again."
             }
             Self::Discard | Self::DiscardParked => {
-                "These events never take effect, and their aggregates continue without them."
+                "These events never take effect, and their aggregates continue without them. Nothing undoes a discard, not even a replay."
             }
             Self::Republish => {
                 "The relay republishes the events that the stream lost or a consumer missed."

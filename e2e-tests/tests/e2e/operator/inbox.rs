@@ -130,6 +130,12 @@ async fn a_discarded_dead_letter_stays_in_the_audit_log_and_its_successors_conti
             .await
             .unwrap();
 
+    for argument in [&created, "--help"] {
+        let output = ctl.run(&["dead-letters", "discard", argument]).await;
+        let text = Vec::from_iter(output.out.split_whitespace()).join(" ");
+        let warning = "Nothing undoes a discard, not even a replay";
+        assert!(text.contains(warning), "{output:?}");
+    }
     ctl.dry_run_then_apply(&["dead-letters", "discard", &created])
         .await;
     let (_, what, event_count, _, details) = ctl.actions().await.pop().unwrap();
