@@ -8,7 +8,8 @@ use crate::start::StartError;
 /// Reads `250ms`, `30s`, `7d`. Refuses zero, because no setting can use it.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    let longest = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+    // humantime's year has 365.25 days.
+    let longest = Duration::from_hours(36_525 * 24);
     let is_usable = !duration.is_zero() && duration <= longest;
     is_usable
         .then_some(duration)
@@ -43,7 +44,8 @@ mod tests {
         assert_eq!(duration("250ms"), Ok(Duration::from_millis(250)));
         assert_eq!(duration("30s"), Ok(Duration::from_secs(30)));
         assert_eq!(duration("7d"), Ok(Duration::from_secs(7 * 86_400)));
-        for wrong in ["", "7", "0s", "-1s", "soon", "9999999999d"] {
+        assert!(duration("100years").is_ok());
+        for wrong in ["", "7", "0s", "-1s", "soon", "100years 1s", "9999999999d"] {
             assert!(duration(wrong).is_err(), "{wrong}");
         }
     }
