@@ -48,7 +48,8 @@ pub fn routes(state: &AppState) -> OpenApiRouter {
 ///
 /// The order is `pending` until its payment is captured or declined. To repeat a request safely,
 /// send the same idempotency key: the service responds with the order that the first request
-/// placed. A key that came with another order is refused with 422.
+/// placed. A key that came with another order is refused with 422. Without a key, each request
+/// places a new order, so the same request sent twice places two orders, and both are charged.
 #[utoipa::path(
     post, path = "/orders", request_body = OrderBody,
     params(("idempotency-key" = Option<String>, Header, nullable = false, max_length = 255, pattern = "^[!-~]+$")),

@@ -4,7 +4,9 @@ use e2e_tests::Pair;
 use serde_json::json;
 use test_support::browser::Browser;
 use test_support::contracts::assert_api;
+use test_support::http_client;
 
+use crate::support::http::{send, start_without_broker};
 use crate::support::orders::paid;
 
 #[tokio::test]
@@ -34,4 +36,12 @@ async fn the_api_docs_ui_loads_nothing_from_other_origins() {
                    .filter(url => !url.startsWith(location.origin) && !url.startsWith('data:'))";
     assert_eq!(browser.run_script(foreign).await, json!([]));
     browser.close().await;
+}
+
+#[tokio::test]
+async fn the_document_warns_of_a_repeated_request_without_a_key() {
+    let (service, _) = start_without_broker("order-service", &[]).await;
+    let document = send(http_client().get(service.url("/openapi.json"))).await;
+    let description = document.json()["paths"]["/orders"]["post"]["description"].to_string();
+    assert!(description.contains("places two orders"), "{description}");
 }
