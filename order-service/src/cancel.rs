@@ -18,7 +18,7 @@ use sqlx::postgres::PgPoolOptions;
 use uuid::Uuid;
 
 use crate::commands::{OrderError, cancel_order};
-use crate::order::Status;
+use crate::order::{CancelError, Status};
 use crate::{SERVICE, store};
 
 #[derive(Debug, clap::Args)]
@@ -69,7 +69,7 @@ async fn cancel(database: ConnectionSettings, options: &Options) -> Result<Strin
     let status = match order.status {
         Status::Pending => "pending",
         Status::Paid => "paid",
-        Status::Declined => return Err(OrderError::Declined),
+        Status::Declined => return Err(CancelError::Declined.into()),
         Status::Cancelled => return Ok("is already cancelled. Nothing was changed.".to_owned()),
         Status::Refunded => return Ok("is already refunded. Nothing was changed.".to_owned()),
     };

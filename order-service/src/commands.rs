@@ -11,7 +11,7 @@ use service_kit::http::Caller;
 use uuid::Uuid;
 
 use crate::events::Money;
-use crate::order::{NewOrder, Order, Status};
+use crate::order::{CancelError, NewOrder, Order};
 use crate::{idempotency, store};
 
 /// Stores a new order and its event `OrderCreated`, which commit together or not at all.
@@ -47,8 +47,8 @@ pub async fn place_order(outbox: &Outbox, request: &Request) -> Result<Placed, O
 /// is event 3 of order 42.
 ///
 /// # Errors
-/// `NotFound` if the caller has no order with this id, and `Declined` if the order's payment was
-/// declined. `Transaction` if the change cannot be stored.
+/// `NotFound` if the caller has no order with this id, and `CannotCancel` if the order's status
+/// forbids a cancellation. `Transaction` if the change cannot be stored.
 pub async fn cancel_order(
     outbox: &Outbox,
     id: Uuid,
@@ -60,10 +60,7 @@ pub async fn cancel_order(
         .await?
         .filter(|order| caller.may_access(order.customer_id))
         .ok_or(OrderError::NotFound)?;
-    if order.status == Status::Declined {
-        return Err(OrderError::Declined);
-    }
-    if let Some(cancelled) = order.cancel() {
+    if let Some(cancelled) = order.cancel()? {
         order.updated_at = store::update(&mut tx, &order).await?;
         tx.append(order.id, order.version, &cancelled)?;
         tx.commit().await?;
@@ -94,8 +91,8 @@ pub enum Placed {
 pub enum OrderError {
     #[error("there is no such order")]
     NotFound,
-    #[error("a declined order cannot be cancelled")]
-    Declined,
+    #[error(transparent)]
+    CannotCancel(#[from] CancelError),
     #[error("the Idempotency-Key was used for another request")]
     KeyMismatch,
     #[error(transparent)]

@@ -245,7 +245,7 @@ impl From<OrderError> for Problem {
     fn from(error: OrderError) -> Self {
         match error {
             OrderError::NotFound => no_such_order(),
-            OrderError::Declined => Self::new(StatusCode::CONFLICT, error.to_string()),
+            OrderError::CannotCancel(_) => Self::new(StatusCode::CONFLICT, error.to_string()),
             OrderError::KeyMismatch => {
                 Self::new(StatusCode::UNPROCESSABLE_ENTITY, error.to_string())
             }

@@ -4,6 +4,10 @@
 //! append with the new version as the event's sequence. For example, `pay` takes a pending order
 //! from version 1 to version 2, and `OrderPaid` becomes event 2 of that order. If the current
 //! status does not allow the transition, the order stays unchanged and the result is `None`.
+//!
+//! Each rule is a `match` that names every status. Write no `_` arm, because the compiler could then
+//! no longer show you the rules in which a new status needs a decision. docs/events.md lists what
+//! else a new status needs.
 
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
@@ -30,12 +34,20 @@ pub struct NewOrder {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema, sqlx::Type)]
 #[serde(rename_all = "snake_case")]
 #[sqlx(type_name = "text", rename_all = "snake_case")]
+#[cfg_attr(test, derive(strum::VariantArray))]
 pub enum Status {
     Pending,
     Paid,
     Declined,
     Cancelled,
     Refunded,
+}
+
+/// Why an order cannot be cancelled. The client gets this text, with the status 409.
+#[derive(Debug, thiserror::Error)]
+pub enum CancelError {
+    #[error("a declined order cannot be cancelled")]
+    Declined,
 }
 
 /// An order as the service stores and shows it.
@@ -87,38 +99,39 @@ impl Order {
     /// order stays cancelled, and payment-service refunds the payment.
     #[must_use]
     pub fn pay(&mut self, payment_id: Uuid) -> Option<OrderPaid> {
-        self.transition(
-            &[Status::Pending],
-            Status::Paid,
-            OrderPaid {
-                order_id: self.id,
-                payment_id,
-            },
-        )
+        let event = OrderPaid {
+            order_id: self.id,
+            payment_id,
+        };
+        match self.status {
+            Status::Pending => Some(self.transition(Status::Paid, event)),
+            Status::Paid | Status::Declined | Status::Cancelled | Status::Refunded => None,
+        }
     }
 
     /// Marks a pending order as declined.
     #[must_use]
     pub fn decline(&mut self, payment_id: Uuid, reason: String) -> Option<OrderDeclined> {
-        self.transition(
-            &[Status::Pending],
-            Status::Declined,
-            OrderDeclined {
-                order_id: self.id,
-                payment_id,
-                reason,
-            },
-        )
+        let event = OrderDeclined {
+            order_id: self.id,
+            payment_id,
+            reason,
+        };
+        match self.status {
+            Status::Pending => Some(self.transition(Status::Declined, event)),
+            Status::Paid | Status::Declined | Status::Cancelled | Status::Refunded => None,
+        }
     }
 
-    /// Cancels a pending or paid order.
-    #[must_use]
-    pub fn cancel(&mut self) -> Option<OrderCancelled> {
-        self.transition(
-            &[Status::Pending, Status::Paid],
-            Status::Cancelled,
-            OrderCancelled { order_id: self.id },
-        )
+    /// Cancels a pending or paid order. A client takes `None` for a success, so return `None` only if
+    /// the money is on its way back already, and an error if the order cannot be cancelled.
+    pub fn cancel(&mut self) -> Result<Option<OrderCancelled>, CancelError> {
+        let event = OrderCancelled { order_id: self.id };
+        match self.status {
+            Status::Pending | Status::Paid => Ok(Some(self.transition(Status::Cancelled, event))),
+            Status::Cancelled | Status::Refunded => Ok(None),
+            Status::Declined => Err(CancelError::Declined),
+        }
     }
 
     /// Marks a cancelled or paid order as refunded. A refund usually follows a cancellation, but
@@ -126,26 +139,24 @@ impl Order {
     /// an order must no longer count as paid.
     #[must_use]
     pub fn refund(&mut self, payment_id: Uuid) -> Option<OrderRefunded> {
-        self.transition(
-            &[Status::Cancelled, Status::Paid],
-            Status::Refunded,
-            OrderRefunded {
-                order_id: self.id,
-                payment_id,
-            },
-        )
+        let event = OrderRefunded {
+            order_id: self.id,
+            payment_id,
+        };
+        match self.status {
+            Status::Cancelled | Status::Paid => Some(self.transition(Status::Refunded, event)),
+            Status::Pending | Status::Declined | Status::Refunded => None,
+        }
     }
 
-    /// Moves the order to the status `to` and returns `event`, if the current status is in `from`.
+    /// Moves the order to the status `to`, and returns `event`.
     ///
     /// Status and version change only here, and only together with an event. A version without an
     /// event would leave a gap in the order's sequence, and consumers would wait for the missing
     /// event.
-    fn transition<E>(&mut self, from: &[Status], to: Status, event: E) -> Option<E> {
-        from.contains(&self.status).then(|| {
-            self.status = to;
-            self.version += 1;
-            event
-        })
+    fn transition<E>(&mut self, to: Status, event: E) -> E {
+        self.status = to;
+        self.version += 1;
+        event
     }
 }

@@ -8,6 +8,7 @@ use outbox_core::{BoxError, Envelope, EventContext, Outbox, Outcome, Repairer};
 use service_kit::http::Caller;
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{AssertSqlSafe, PgPool};
+use strum::VariantArray;
 use test_support::contracts::assert_handlers;
 use time::OffsetDateTime;
 use tokio::task::JoinSet;
@@ -49,42 +50,38 @@ async fn database() -> PgPool {
     db
 }
 
-/// The state to which a transition leads from each state.
-fn after<E>(transition: impl Fn(&mut Order) -> Option<E>) -> [Status; 5] {
-    [Pending, Paid, Declined, Cancelled, Refunded].map(|status| {
-        let mut order = Order {
-            status,
-            ..Order::new(
-                Uuid::nil(),
-                &request(1, None).order,
-                OffsetDateTime::UNIX_EPOCH,
-            )
-        };
-        let has_event = transition(&mut order).is_some();
-        assert_eq!(has_event, order.status != status);
-        assert_eq!(order.version, 1 + i64::from(has_event));
-        order.status
-    })
+/// Returns the status to which a transition leads from `status`.
+fn after<E>(status: Status, transition: impl Fn(&mut Order) -> Option<E>) -> Status {
+    let new = request(1, None).order;
+    let mut order = Order {
+        status,
+        ..Order::new(Uuid::nil(), &new, OffsetDateTime::UNIX_EPOCH)
+    };
+    let has_event = transition(&mut order).is_some();
+    assert_eq!(has_event, order.status != status);
+    assert_eq!(order.version, 1 + i64::from(has_event));
+    order.status
 }
 
 #[test]
 fn each_transition_has_one_version_and_one_event() {
-    assert_eq!(
-        after(|order| order.pay(Uuid::nil())),
-        [Paid, Paid, Declined, Cancelled, Refunded]
-    );
-    assert_eq!(
-        after(|order| order.decline(Uuid::nil(), "no".into())),
-        [Declined, Paid, Declined, Cancelled, Refunded]
-    );
-    assert_eq!(
-        after(Order::cancel),
-        [Cancelled, Cancelled, Declined, Cancelled, Refunded]
-    );
-    assert_eq!(
-        after(|order| order.refund(Uuid::nil())),
-        [Pending, Refunded, Declined, Refunded, Refunded]
-    );
+    for &status in Status::VARIANTS {
+        let results = [
+            after(status, |order| order.pay(Uuid::nil())),
+            after(status, |order| order.decline(Uuid::nil(), "no".into())),
+            after(status, |order| order.cancel().unwrap_or(None)),
+            after(status, |order| order.refund(Uuid::nil())),
+        ];
+        // Each row has one column for each of the transitions above.
+        let expected = match status {
+            Pending => [Paid, Declined, Cancelled, Pending],
+            Paid => [Paid, Paid, Cancelled, Refunded],
+            Declined => [Declined, Declined, Declined, Declined],
+            Cancelled => [Cancelled, Cancelled, Cancelled, Refunded],
+            Refunded => [Refunded, Refunded, Refunded, Refunded],
+        };
+        assert_eq!(results, expected, "from {status:?}");
+    }
 }
 
 #[test]
