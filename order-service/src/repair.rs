@@ -29,8 +29,9 @@ impl Repairer for OrderRepairer {
                 return Ok(insert(tx, created, time).await?);
             }
             OrderCancelled::TYPE => Status::Cancelled,
-            // Handlers make these changes again. They come here only if release 0.2.0 has appended
-            // the event, because its events do not say that a handler made them.
+            // Normally a handler makes these three changes again. The repairer knows every event all
+            // the same, so that it stays correct if a route appends one of them some day. A test in
+            // tests.rs names any event of the contract that is missing here.
             OrderPaid::TYPE => Status::Paid,
             OrderDeclined::TYPE => Status::Declined,
             OrderRefunded::TYPE => Status::Refunded,

@@ -4,18 +4,20 @@ use std::time::Duration;
 
 use axum::response::IntoResponse;
 use outbox_core::testing::{TestInbox, envelope};
-use outbox_core::{BoxError, Envelope, EventContext, Outbox, Outcome, Repairer};
+use outbox_core::{BoxError, DomainEvent, Envelope, EventContext, Outbox, Outcome, Repairer};
 use service_kit::http::Caller;
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{AssertSqlSafe, PgPool};
 use strum::VariantArray;
+// This is an internal of test-support, which any release may change.
+use test_support::catalog::Contract;
 use test_support::contracts::assert_handlers;
 use time::OffsetDateTime;
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
 use crate::commands::{Placed, Request, cancel_order, place_order};
-use crate::events::{Money, OrderCancelled};
+use crate::events::{Money, OrderCancelled, OrderCreated};
 use crate::group_commit::GroupCommit;
 use crate::handler::{self, PaymentCaptured, PaymentEventHandler};
 use crate::order::Status::{self, Cancelled, Declined, Paid, Pending, Refunded};
@@ -163,6 +165,34 @@ async fn repair(db: &PgPool, event: &Envelope) -> Result<(), BoxError> {
     let mut tx = Outbox::new(db.clone()).begin(&event.context).await?;
     OrderRepairer.repair(&mut tx, event).await?;
     Ok(tx.commit().await?)
+}
+
+/// A repairer runs only after a restore, so without this test you would learn of a missing event on
+/// your worst day. If you write a repairer of your own, give it such a test too.
+#[tokio::test]
+async fn the_repairer_knows_every_event_of_the_contract() {
+    let db = database().await;
+    let contract = Contract::of(crate::SERVICE).unwrap();
+    let mut messages: Vec<_> = contract.messages().collect();
+    // The event that inserts the order comes first, and the others then change that order.
+    messages.sort_by_key(|message| message.event_type != OrderCreated::TYPE);
+    let order_id = messages[0].examples[0]["order_id"].as_str().unwrap();
+    let order_id: Uuid = order_id.parse().unwrap();
+
+    for (message, sequence) in messages.iter().zip(1..) {
+        let name = message.event_type;
+        // Any event will do to get an envelope, because the contract's example replaces its content.
+        let mut event = envelope(order_id, sequence, &OrderCancelled { order_id }).unwrap();
+        event.event_type = name.to_owned();
+        event.version = message.version;
+        event.payload = message.examples[0].to_string().into();
+
+        if let Err(error) = repair(&db, &event).await {
+            panic!("after a restore, src/repair.rs could not repair {name}: {error}");
+        }
+        let order = store::find(&db, order_id).await.unwrap().unwrap();
+        assert_eq!(order.version, sequence, "the version after {name}");
+    }
 }
 
 #[tokio::test]

@@ -32,6 +32,8 @@ const PAGE_SIZE: i64 = 500;
 /// an operator has made the change by hand.
 ///
 /// Register your repairer with [`Runtime::with_repairer`](crate::Runtime::with_repairer).
+/// It runs so rarely that you should test it with every event that you publish, as the repository's
+/// `order-service/src/tests.rs` does.
 ///
 /// # Examples
 ///
