@@ -1,7 +1,8 @@
 //! Brings back the rows that the database has lost, from the events that the stream has kept.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::panic::AssertUnwindSafe;
+use std::sync::Mutex;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -15,6 +16,7 @@ use crate::outbox::barrier::Writer;
 use crate::outbox::{Outbox, Transaction};
 use crate::relay::outbox_row::OutboxRow;
 use crate::telemetry::health::error_chain;
+use crate::util::sync::lock;
 
 /// How many aggregates one query lists.
 const PAGE_SIZE: i64 = 500;
@@ -76,7 +78,7 @@ pub trait Repairer: Send + Sync + 'static {
     ///
     /// # Errors
     /// After an error, the transaction rolls back and the aggregate stays blocked. The library tries
-    /// again every few seconds, and `/health/status` shows the error.
+    /// again every few seconds, logs the error once, and shows it in `/health/status`.
     fn repair(
         &self,
         tx: &mut Transaction,
@@ -126,6 +128,9 @@ impl<R: Repairer> ErasedRepairer for R {
 pub(crate) struct Repairers {
     outbox: Outbox,
     by_type: HashMap<&'static str, Box<dyn ErasedRepairer>>,
+    /// The errors that are logged and have not ended. Without this set, a repairer that lacks one
+    /// event would log the same error for a thousand orders, and again every five seconds.
+    logged_errors: Mutex<HashSet<String>>,
 }
 
 /// One aggregate that could not be repaired.
@@ -142,6 +147,7 @@ impl Repairers {
             // With a limit of its own, a repair does not queue behind the handlers that wait for it.
             outbox: outbox.with_connection_limit(1),
             by_type: HashMap::new(),
+            logged_errors: Mutex::default(),
         }
     }
 
@@ -161,6 +167,7 @@ impl Repairers {
     /// stop the others. The inner error is the first such failure.
     pub async fn run_once(&self, stream: &StreamSpec) -> sqlx::Result<Result<(), RepairError>> {
         let mut result = Ok(());
+        let mut errors = HashSet::new();
         for (kind, repairer) in &self.by_type {
             let mut after = String::new();
             loop {
@@ -175,12 +182,27 @@ impl Repairers {
                     let aggregate = AggregateId::new(kind, key);
                     let repair = repair_aggregate(&**repairer, &self.outbox, stream, &aggregate);
                     if let Err(cause) = with_db_timeout(repair).await {
+                        let error = error_chain(&*cause);
+                        self.log_once(&aggregate, &error);
+                        errors.insert(error);
                         result = result.and(Err(RepairError { aggregate, cause }));
                     }
                 }
             }
         }
+        *lock(&self.logged_errors) = errors;
         Ok(result)
+    }
+
+    fn log_once(&self, aggregate: &AggregateId, error: &str) {
+        if lock(&self.logged_errors).insert(error.to_owned()) {
+            tracing::error!(
+                aggregate_type = aggregate.kind,
+                aggregate_id = aggregate.key,
+                error,
+                "cannot repair an aggregate; it refuses changes, and the repairer tries again until it succeeds"
+            );
+        }
     }
 }
 

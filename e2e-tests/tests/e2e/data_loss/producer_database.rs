@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use test_support::http_client;
+use test_support::rows::run;
+use test_support::{await_rows, http_client};
 use uuid::Uuid;
 
 use super::{Drill, Services, await_incident, eventually, restore, save};
@@ -223,4 +224,39 @@ async fn an_order_that_cannot_be_repaired_blocks_only_itself_also_after_a_restar
     drill.pair.await_status(order, "refunded").await;
     drill.pair.nats.restart().await.unwrap();
     drill.assert_recovered(&[order, other].into()).await;
+}
+
+#[tokio::test]
+#[ignore = "long drill"]
+async fn the_error_of_a_repairer_is_logged_once_and_the_incident_ends_with_its_cause() {
+    let drill = Drill::start().await;
+    let db = &drill.pair.orders_db;
+    let orders = drill.place(2).await;
+    drill.await_statuses(&orders, "paid").await;
+    // Only the backup has this trigger. A sequence counts even in a transaction that rolls back.
+    let fault = "
+        CREATE SEQUENCE failures;
+        CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS $$
+            BEGIN PERFORM nextval('failures'); RAISE 'a bug in the repairer'; END $$;
+        CREATE TRIGGER fail BEFORE UPDATE ON orders FOR EACH ROW WHEN (NEW.status = 'cancelled') EXECUTE FUNCTION fail()";
+    run(db, fault).await;
+    drill.stop_payment_service().await;
+    let backup = save(&drill.pair.orders_url).await;
+    run(db, "DROP TRIGGER fail ON orders").await;
+    for order in &orders {
+        cancel_with_retries(&drill, *order).await;
+    }
+    drill.await_all_published().await;
+
+    restore(&backup).await.unwrap();
+    // Both orders have failed twice, and a third round has started.
+    await_rows(db, "SELECT last_value > 4 FROM failures", &["t"]).await;
+    let log = drill.pair.orders[0].log();
+    assert_eq!(log.matches("a bug in the repairer").count(), 1, "{log}");
+
+    run(db, "DROP TRIGGER fail ON orders").await;
+    drill.start_payment_service().await;
+    drill.await_statuses(&orders, "refunded").await;
+    let open = "SELECT kind FROM data_loss_incidents WHERE resolved_at IS NULL";
+    await_rows(db, open, &[]).await;
 }
