@@ -52,7 +52,9 @@ impl IncidentsCommand {
         );
         if !report.lost_changes.is_empty() {
             output.warning(
-                "Resolving an incident does not repair any data. Make these changes by hand first: see the runbook.",
+                "Resolving an incident does not repair any data. If the service's log shows that a repairer fails, \
+                 release a corrected repairer, which resolves the incident by itself. Otherwise make these changes \
+                 by hand first: see the runbook.",
             );
         }
         Ok(output)
