@@ -196,7 +196,7 @@ pub struct Envelope {
     /// The event's position among the events of its aggregate: 1, 2, 3, without gaps.
     pub sequence: i64,
     /// When the producer appended the event, in RFC 3339 format and by the clock of the producer's
-    /// database.
+    /// database. [`appended_at`](Self::appended_at) parses this text.
     pub time: String,
     /// The correlation id and trace context of the request or event that caused this event.
     pub context: EventContext,
