@@ -49,7 +49,7 @@ pub async fn insert(
             subject = message.subject,
             attempts,
             error = reason,
-            "the event is a dead letter"
+            "the event is a dead letter; it waits for `outboxctl dead-letters retry` or `discard`"
         );
     }
     Ok(())

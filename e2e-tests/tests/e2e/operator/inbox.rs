@@ -80,6 +80,9 @@ async fn a_retried_dead_letter_takes_effect_and_its_successors_after_it() {
         fits_80_columns(&ctl.run(arguments).await.out);
     }
 
+    let log = pair.payments[0].log();
+    assert!(log.contains("outboxctl dead-letters retry"), "{log}");
+
     allow_charges(&pair).await;
     let (dry, applied) = ctl
         .dry_run_then_apply(&["dead-letters", "retry", dead_letter])
