@@ -22,8 +22,9 @@ SELECT coalesce(
                AND (SELECT source FROM pg_settings WHERE name = 'search_path') NOT IN ('client', 'session'))
      LIMIT 1),
     -- Without the record of the library's migrations, such a table belongs to the application.
-    (SELECT format('the library needs the name %s for a table of its own: rename yours, or create another schema, put it '
-                   'first in search_path, and call your table %s.%s', relname, current_schema(), relname)
+    (SELECT format('the library needs the name %s for a table of its own: rename yours, or follow "Keep the tables in a '
+                   'schema of their own" in outbox-core/README.md. Do not just change search_path, because your own '
+                   'migrations would then run again, and hide your tables behind empty ones', relname)
      FROM pg_class
      WHERE relnamespace = to_regnamespace(quote_ident(current_schema()))
        AND relname = ANY ('{outbox_events, outbox_deliveries, outbox_sequences, outbox_source, outbox_stream_epoch,

@@ -8,6 +8,7 @@ mod cluster;
 mod consumer;
 mod large_tables;
 mod outbox;
+mod own_schema;
 mod permissions;
 mod readme;
 mod recovery;

@@ -76,7 +76,7 @@ async fn a_table_of_the_application_with_a_name_of_the_library_is_refused_before
     run(&db, "CREATE TABLE processed_events (id int)").await;
     assert_startup_error(
         &start_on(&url, nats).await,
-        "call your table public.processed_events",
+        "needs the name processed_events for a table of its own: rename yours",
     )
     .await;
     await_rows(
@@ -86,7 +86,7 @@ async fn a_table_of_the_application_with_a_name_of_the_library_is_refused_before
     )
     .await;
 
-    // The way out that the error names.
+    // In an empty schema, the library creates all its tables.
     run(&db, "CREATE SCHEMA outbox").await;
     let moved = PgPool::connect(&format!("{url}?options[search_path]=outbox,public"))
         .await
