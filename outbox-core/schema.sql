@@ -70,6 +70,10 @@ CREATE TRIGGER outbox_events_are_immutable BEFORE UPDATE ON outbox_events
 --      +------------ outboxctl requeue ------------ failed                           deleted
 --
 -- A relay that uses change data capture (CDC) publishes a pending event without a lease.
+--
+-- outboxctl, the metrics and docs/architecture.md divide "pending" into three states. A pending
+-- delivery is `blocked` if an earlier event of its aggregate has failed, `scheduled` if it or its
+-- aggregate's first unpublished event waits for `next_attempt_at`, and otherwise `ready`.
 CREATE TABLE outbox_deliveries (
     event_id           uuid        PRIMARY KEY,
     -- Copied from the event, so that a claim finds its candidates in this table alone.

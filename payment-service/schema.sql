@@ -64,8 +64,10 @@ CREATE TABLE charge_intents (
     -- These three columns are one fact, the *write-off*, and `payment-service write-off` sets them
     -- together: two times, and the text 'written off'. An operator has taken over returning the
     -- money, so the charge must not pay for the order, and the service neither refunds nor reports it.
-    -- If a row has only `abandoned_at`, the charge must not pay for the order either, but the service
-    -- still reports the charge, and still owes the refund.
+    --
+    -- No present code writes a row with only `abandoned_at`, so the diagram leaves that state out. If a
+    -- database still has such a row, its charge must not pay for the order either, but the service
+    -- reports the charge, and owes the refund.
     abandoned_at       timestamptz,
     closed_at          timestamptz,
     last_error         text,

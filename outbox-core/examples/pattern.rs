@@ -75,6 +75,8 @@ async fn relay(db: &PgPool, broker: &jetstream::Context) -> Result<()> {
 ///
 /// In this file, the inbox is the table `processed_events`. The event's id commits together with
 /// the shipment, so a duplicate conflicts with the primary key and ships nothing.
+/// The library keeps that table too, but for events that must take effect in order, it recognises a
+/// duplicate by the order's last sequence, in the table `inbox_sequences`.
 async fn consume(db: &PgPool, message: jetstream::Message) -> Result<()> {
     let header = message
         .headers
