@@ -16,7 +16,7 @@ const RELEASED: [&str; 13] = [
 ];
 
 /// The same for the two services.
-const RELEASED_ORDERS: [&str; 3] = ["f947222b", "20bf7114", "4d7485ca"];
+const RELEASED_ORDERS: [&str; 4] = ["f947222b", "20bf7114", "4d7485ca", "25265e0c"];
 const RELEASED_PAYMENTS: [&str; 7] = [
     "86b5eec4", "c6389610", "46878752", "2978736c", "eb3f40f6", "c1e3d617", "ce48abaa",
 ];
