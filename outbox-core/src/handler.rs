@@ -33,7 +33,7 @@ pub struct Received<E> {
     /// What `earlier_calls` needs for its answer. `None` unless the consumer gives the event to an
     /// [`ExternalHandler`].
     pub(crate) epochs: Option<EpochSource>,
-    /// The event's span. `handle` usually runs in the task of a shared transaction, which belongs to
+    /// The event's span. `handle` may run in the task of a shared transaction, which belongs to
     /// no single event, so whoever calls `handle` enters this span.
     pub(crate) span: Span,
 }
@@ -118,8 +118,8 @@ pub trait Handler<E: Sync>: Send + Sync + 'static {
     ///
     /// The consumer records the event in the same transaction, in tables that are called the
     /// *inbox*. Your change and that record commit together, so a duplicate of the event never
-    /// reaches this function. Other events may share `tx`, including earlier events of the same
-    /// aggregate.
+    /// reaches this function. The event has `tx` to itself, unless you have called
+    /// [`Handlers::with_shared_transactions`](crate::Handlers::with_shared_transactions).
     ///
     /// The consumer may roll `tx` back and call this function again for the same event. The
     /// consumer also calls the function again if a restore of the database has undone the change.
@@ -139,6 +139,10 @@ pub trait Handler<E: Sync>: Send + Sync + 'static {
 
     /// Applies several events, each of a different aggregate, that share one transaction. By
     /// default, this function calls `handle` for each event.
+    ///
+    /// The consumer calls this function only if you have asked for
+    /// [shared transactions](crate::Handlers::with_shared_transactions). Otherwise it always calls
+    /// `handle`.
     ///
     /// Override this function if you want one statement for all the events. If you append events,
     /// call [`Transaction::with_context`] with the consumed event's context before each append, so
@@ -238,8 +242,8 @@ pub trait ExternalHandler<E: Sync>: Send + Sync + 'static {
         output: &Self::Output,
     ) -> impl Future<Output = Result<(), HandlerError>> + Send;
 
-    /// Stores the results of several calls in one transaction. The rules of
-    /// [`Handler::handle_batch`] apply here too.
+    /// Stores the results of several calls in one transaction, if you have asked for shared
+    /// transactions. The rules of [`Handler::handle_batch`] apply here too.
     fn handle_batch(
         &self,
         tx: &mut Transaction,

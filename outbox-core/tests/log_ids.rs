@@ -108,7 +108,11 @@ struct Application {
 }
 
 impl Application {
-    async fn start(handler: impl Handler<NoteEdited>) -> Self {
+    async fn sharing(handler: impl Handler<NoteEdited>) -> Self {
+        Self::start(Handlers::new().on(handler).with_shared_transactions()).await
+    }
+
+    async fn start(handlers: Handlers) -> Self {
         // Only the first test installs the subscriber.
         let _ = tracing_subscriber::fmt()
             .with_max_level(Level::INFO)
@@ -125,7 +129,7 @@ impl Application {
         let consumer = Consumer::new(
             Outbox::new(db.clone()),
             Subscription::new(stream, "test"),
-            Handlers::new().on(handler),
+            handlers,
             ConsumerConfig::default(),
         )
         .unwrap();
@@ -155,8 +159,16 @@ impl Application {
 }
 
 #[tokio::test]
+async fn events_in_their_own_transactions_log_their_own_ids() {
+    let application = Application::start(Handlers::new().on(OneByOne)).await;
+    let events = Vec::from_iter((0..30).map(|note| edit(&format!("own{note}"), 1)));
+    application.deliver(&events).await;
+    assert_own_ids(&events);
+}
+
+#[tokio::test]
 async fn events_in_a_shared_transaction_log_their_own_ids() {
-    let application = Application::start(OneByOne).await;
+    let application = Application::sharing(OneByOne).await;
     let events = Vec::from_iter((0..30).map(|note| edit(&format!("shared{note}"), 1)));
     application.deliver(&events).await;
     application.await_applied_together(30).await;
@@ -165,7 +177,7 @@ async fn events_in_a_shared_transaction_log_their_own_ids() {
 
 #[tokio::test]
 async fn events_in_an_aggregate_batch_log_their_own_ids() {
-    let application = Application::start(OneByOne).await;
+    let application = Application::sharing(OneByOne).await;
     let events = Vec::from_iter((1..=30).map(|sequence| edit("busy", sequence)));
     application.deliver(&events).await;
     application.await_applied_together(30).await;
@@ -174,7 +186,7 @@ async fn events_in_an_aggregate_batch_log_their_own_ids() {
 
 #[tokio::test]
 async fn events_that_were_parked_behind_a_gap_log_their_own_ids() {
-    let application = Application::start(OneByOne).await;
+    let application = Application::sharing(OneByOne).await;
     let events = Vec::from_iter((1..=30).map(|sequence| edit("gap", sequence)));
     application.deliver(&events[1..]).await;
     application.deliver(&events[..1]).await;
@@ -184,7 +196,7 @@ async fn events_that_were_parked_behind_a_gap_log_their_own_ids() {
 
 #[tokio::test]
 async fn a_function_for_several_events_logs_the_ids_of_none() {
-    let application = Application::start(AllAtOnce).await;
+    let application = Application::sharing(AllAtOnce).await;
     let events = Vec::from_iter((0..30).map(|note| edit(&format!("batch{note}"), 1)));
     application.deliver(&events).await;
     application.await_applied_together(30).await;

@@ -122,6 +122,11 @@ fn handlers(settlement: Settlement, limits: &CallLimits) -> Handlers {
     Handlers::new()
         .on_external::<OrderCreated>(charges, limits)
         .on_external::<OrderCancelled>(RefundHandler(settlement), limits)
+        // Only for speed. Sharing is safe here, because these handlers only change rows, and leave
+        // nothing in the transaction that the next event could inherit. Remove this line before a
+        // handler uses `SET LOCAL` or `set_config`, as for a tenant, or anything else that the
+        // method's documentation lists.
+        .with_shared_transactions()
 }
 
 /// The handlers for the service's *timeouts*, which are messages that the service schedules for
@@ -130,7 +135,10 @@ fn handlers(settlement: Settlement, limits: &CallLimits) -> Handlers {
 /// These calls run in the background, because a customer is waiting for each new order. If 100
 /// look-ups of older payments are due, the charge of a new order still goes first.
 fn timeout_handlers(settlement: Settlement, limits: &CallLimits) -> Handlers {
-    Handlers::new().on_external::<CheckPayment>(settlement, &limits.in_background())
+    Handlers::new()
+        .on_external::<CheckPayment>(settlement, &limits.in_background())
+        // Safe for the same reason as in `handlers`. If you remove that line, remove this one too.
+        .with_shared_transactions()
 }
 
 /// Returns the limits on calls to the gateway. All handlers share one set of limits, because the

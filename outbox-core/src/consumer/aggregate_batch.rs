@@ -2,9 +2,10 @@
 //! module.
 //!
 //! On the main path, each event waits for the commit of its predecessor, so 200 events of one
-//! aggregate need 200 commits in a row. If those events have no external call, an *aggregate batch*
-//! applies them in one transaction. In the same way, when an event is parked, the events that wait
-//! behind it are parked in the same transaction.
+//! aggregate need 200 commits in a row. If those events may share a transaction (see
+//! `Handlers::with_shared_transactions`) and have no external call, an *aggregate batch* applies
+//! them in one transaction. In the same way, when an event is parked, the events that wait behind it
+//! are parked in the same transaction.
 //!
 //! A batch that fails changes nothing. The batch's events then take the main path one by one, where
 //! the failure policy applies to the event at fault.
@@ -101,8 +102,9 @@ impl AggregateBatches {
     }
 
     fn may_join(&self, in_flight: &InFlight) -> bool {
-        let route = self.committer.handlers.find(&in_flight.event);
-        !in_flight.is_retry()
+        let handlers = &self.committer.handlers;
+        let route = handlers.find(&in_flight.event);
+        handlers.may_share_transaction(in_flight)
             && route
                 .is_none_or(|route| !route.is_external && route.limits.remaining_pause().is_none())
     }

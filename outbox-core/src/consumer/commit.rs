@@ -4,7 +4,9 @@
 //! record and the handlers' changes commit together, a crash leaves both or neither. A redelivered
 //! event is then either recognised as a duplicate, or applied for the first time.
 //!
-//! Events of different aggregates usually share one transaction, so that they pay for one commit.
+//! The code takes a batch of events, but by default an event with a handler is alone in its batch.
+//! With `Handlers::with_shared_transactions`, a batch has events of many aggregates, which then pay
+//! for one commit.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -21,7 +23,7 @@ use crate::recovery::guard::RestoreGuard;
 use crate::util::wakeup::Wakeup;
 
 /// How long a handler's statement waits for a lock. While the handler waits, other events wait too,
-/// because they share its transaction or need its connection. So an event that meets a longer lock
+/// because they need its connection or share its transaction. So an event that meets a longer lock
 /// fails, and is retried later.
 ///
 /// The value is below PostgreSQL's `deadlock_timeout`. If a handler and a request deadlock, the

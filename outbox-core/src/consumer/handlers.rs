@@ -28,7 +28,8 @@ use crate::handler::{ExternalHandler, Handler, HandlerError, Received};
 use crate::nats::wire::UNORDERED_PREFIX;
 use crate::outbox::{Transaction, ensure_open};
 
-/// The handlers of one subscription.
+/// The handlers of one subscription. Each event that has a handler gets a transaction of its own,
+/// unless you call [`with_shared_transactions`](Self::with_shared_transactions).
 ///
 /// You need not register a handler for every event type in the stream. An event of any other type
 /// has no effect, but the inbox records its sequence, so that the later events of its aggregate can
@@ -74,12 +75,14 @@ use crate::outbox::{Transaction, ensure_open};
 #[must_use]
 pub struct Handlers {
     routes: Vec<Arc<Route>>,
+    shares_transactions: bool,
 }
 
 impl fmt::Debug for Handlers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Handlers")
             .field("events", &self.keys())
+            .field("shares_transactions", &self.shares_transactions)
             .finish_non_exhaustive()
     }
 }
@@ -106,6 +109,40 @@ impl Handlers {
         E: DomainEvent + DeserializeOwned + Send + Sync + 'static,
     {
         self.add(handler, Some(limits.clone()))
+    }
+
+    /// Lets the consumer apply many events in one transaction, which is faster under load. This
+    /// holds for all handlers of this set, whether you register them before or after this call.
+    ///
+    /// Up to 250 events that are ready at the same moment then pay for one commit, and
+    /// [`Handler::handle_batch`] can serve them with one statement. The consecutive events of a busy
+    /// aggregate share a transaction too, unless they have an external call. A handler with one
+    /// quick `INSERT` gets about four times as fast. A handler with slow statements can get slower,
+    /// because the events of one transaction run one after the other.
+    ///
+    /// # What passes between events
+    ///
+    /// **Whatever lasts until the end of a transaction passes from one event to the next.** Suppose
+    /// that your row-level security policy reads the setting `app.tenant`:
+    ///
+    /// 1. The handler of order 42 calls `set_config('app.tenant', 'acme', true)`.
+    /// 2. Order 43 belongs to another tenant, and its handler fails to set that tenant.
+    /// 3. In a transaction of its own, the policy would refuse the row of order 43. In the shared
+    ///    transaction, the row is stored under `acme`.
+    ///
+    /// A test that delivers its events one by one never shows this. So do not call this method if a
+    /// handler, or a trigger, default or policy of its tables, uses any of these:
+    ///
+    /// - `SET LOCAL`, `set_config` or `SET CONSTRAINTS`.
+    /// - A deferred trigger or constraint. It runs at the commit, and so sees what the last event
+    ///   has left behind.
+    /// - A temporary table with `ON COMMIT`.
+    /// - `now()` or the transaction's id, as a way to tell two events apart.
+    /// - `NOTIFY` for each event, because PostgreSQL sends the equal notifications of one
+    ///   transaction only once.
+    pub fn with_shared_transactions(mut self) -> Self {
+        self.shares_transactions = true;
+        self
     }
 
     fn add<E>(mut self, handler: impl ExternalHandler<E>, limits: Option<CallLimits>) -> Self
@@ -148,6 +185,15 @@ impl Handlers {
             })
     }
 
+    /// Returns true if the event may take effect in one transaction with other events. An event
+    /// without a handler runs none of the application's code, so it needs no permission for that.
+    ///
+    /// A retry never shares, because an event that has failed before will probably fail again, and
+    /// would roll back the other events.
+    pub(super) fn may_share_transaction(&self, in_flight: &InFlight) -> bool {
+        !in_flight.is_retry() && (self.shares_transactions || self.find(&in_flight.event).is_none())
+    }
+
     /// Returns the ids of those events whose type has no handler.
     pub(super) fn skipped(&self, events: &[&InFlight]) -> Vec<Uuid> {
         events
@@ -188,6 +234,7 @@ impl Handlers {
         });
         Self {
             routes: routes.collect(),
+            ..self
         }
     }
 

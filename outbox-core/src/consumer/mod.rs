@@ -18,7 +18,7 @@
 //! broker ----------> fetch loop --spawn--> 1. wait for the previous event of the aggregate
 //!   ^                (Semaphore:   +-----> 2. look it up <---mpsc, oneshot---> lookup batcher
 //!   |                 prefetch)    |       3. make the external call, if any
-//!   |                              |       4. commit <-------mpsc, oneshot---> commit batcher
+//!   |                              |       4. commit, alone or <-------------> commit batcher
 //!   +------- ack ------------------|------ 5. done: applied, parked or a dead letter
 //!                                spawn                           |
 //!                                  |                             v
@@ -29,7 +29,8 @@
 //!
 //! The semaphore is the *prefetch window*, which limits how many unacknowledged messages this
 //! process holds. The two batchers are tasks too. A batcher collects the requests that many events
-//! make at the same moment, and serves them with one statement or one transaction.
+//! make at the same moment, and serves them with one statement or one transaction. An event with a
+//! handler goes to the commit batcher only if you have asked for shared transactions.
 //!
 //! A new event ends in one of three ways:
 //!

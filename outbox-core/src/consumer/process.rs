@@ -10,7 +10,7 @@
 //! possible ways. On a first reading you can skip `aggregate_batch`, which is a shortcut for a busy
 //! aggregate.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
@@ -43,13 +43,16 @@ use crate::outbox::admission::Admission;
 use crate::telemetry::health::error_chain;
 use crate::telemetry::metric;
 use crate::util::bulkhead::Bulkhead;
+use crate::util::sync::lock;
 use crate::util::wakeup::Wakeup;
 
-/// The lock timeout of an event that commits alone because its shared commit has failed. The
-/// timeout is short because the shared commit has already waited for the locks. If a hundred events
-/// of that commit needed locked rows, and each event waited as long again, the other events would
-/// queue behind them for many seconds.
-const LOCK_TIMEOUT_AFTER_SHARED_COMMIT: Duration = Duration::from_millis(20);
+/// The lock timeout of an event that has already waited for a failed transaction, either as a part
+/// of that transaction or in the queue for its connection. Without the shorter timeout:
+///
+/// 1. Somebody locks the rows that 300 events need.
+/// 2. Each of those events holds one of three connections for the whole `LOCK_TIMEOUT`.
+/// 3. A healthy event behind them waits for 25 seconds.
+const SHORT_LOCK_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Processes the events of one subscription. The fetch loop and the parked loop share one
 /// processor.
@@ -65,6 +68,10 @@ pub(super) struct Processor {
     commits: Batcher<CalledEvent, Step, HandlerError>,
     aggregate_batches: AggregateBatches,
     epochs: Arc<EpochCache>,
+    /// When a first attempt last failed after it had held its connection for `LOCK_TIMEOUT` or
+    /// longer. The events that were waiting for a connection then get [`SHORT_LOCK_TIMEOUT`]. Any
+    /// error counts, because a handler may turn a lock timeout into an error of its own.
+    last_slow_failure: Mutex<Option<Instant>>,
 }
 
 impl Processor {
@@ -95,7 +102,9 @@ impl Processor {
                 stopped: stopped.clone(),
             },
             lookups: Batcher::spawn(move |events| look_up_batch(Arc::clone(&reader), events)),
-            commits: Batcher::spawn(move |batch| commit_batch(Arc::clone(&writer), batch)),
+            commits: Batcher::spawn(move |batch| {
+                commit_batch(Arc::clone(&writer), batch, LOCK_TIMEOUT)
+            }),
             aggregate_batches: AggregateBatches::new(Arc::clone(&committer), stopped.clone()),
             subscription,
             config,
@@ -104,6 +113,7 @@ impl Processor {
             committer,
             policy,
             epochs,
+            last_slow_failure: Mutex::default(),
         }
     }
 
@@ -322,13 +332,41 @@ impl Processor {
             .unwrap_or_else(|error| Step::SetAside(policy::on_inbox_failure(in_flight, &error)))
     }
 
-    /// Commits the event's effect. Concurrent events share one transaction: see [`commit_batch`].
+    /// Commits the event's effect, by default in a transaction of its own.
     async fn commit(&self, called: CalledEvent) -> Result<Step, HandlerError> {
-        // An event that has failed before will probably fail again, and would roll back the other
-        // events of a shared transaction. So a retry gets a transaction of its own.
-        if called.in_flight.is_retry() {
-            return self.commit_alone(called, LOCK_TIMEOUT).await;
+        if self.handlers().may_share_transaction(&called.in_flight) {
+            self.commit_shared(called).await
+        } else {
+            self.commit_alone(called, LOCK_TIMEOUT).await
         }
+    }
+
+    /// Waits for a connection, and commits the event in a transaction of its own.
+    async fn commit_alone(
+        &self,
+        called: CalledEvent,
+        mut lock_timeout: Duration,
+    ) -> Result<Step, HandlerError> {
+        let is_retry = called.in_flight.is_retry();
+        let queued_at = Instant::now();
+        let _permit = self.connections().acquire(is_retry).await;
+        // A retry keeps its whole timeout, because retries cannot take all the connections.
+        if !is_retry && *lock(&self.last_slow_failure) > Some(queued_at) {
+            lock_timeout = SHORT_LOCK_TIMEOUT;
+        }
+
+        let started_at = Instant::now();
+        let commit = commit_batch(Arc::clone(&self.committer), vec![called], lock_timeout);
+        let result = Box::pin(commit).await;
+        if !is_retry && result.is_err() && started_at.elapsed() >= LOCK_TIMEOUT {
+            *lock(&self.last_slow_failure) = Some(Instant::now());
+        }
+        Ok(result?.swap_remove(0))
+    }
+
+    /// Commits the event together with the others that are ready at about the same moment. The
+    /// batcher passes them to [`commit_batch`].
+    async fn commit_shared(&self, called: CalledEvent) -> Result<Step, HandlerError> {
         let error = match self.commits.submit(called.clone()).await {
             Ok(step) => return Ok(step),
             Err(BatchError::Alone(error)) => return Err(error),
@@ -341,23 +379,7 @@ impl Processor {
             error,
             "a shared commit failed; the event gets its own transaction"
         );
-        self.commit_alone(called, LOCK_TIMEOUT_AFTER_SHARED_COMMIT)
-            .await
-    }
-
-    async fn commit_alone(
-        &self,
-        called: CalledEvent,
-        lock_timeout: Duration,
-    ) -> Result<Step, HandlerError> {
-        let _permit = self
-            .connections()
-            .acquire(called.in_flight.is_retry())
-            .await;
-        let batch = [called];
-        let commit = with_db_timeout(self.committer.commit(&batch, lock_timeout));
-        let mut steps = Box::pin(commit).await?;
-        Ok(steps.swap_remove(0))
+        self.commit_alone(called, SHORT_LOCK_TIMEOUT).await
     }
 
     pub fn db(&self) -> &PgPool {
@@ -420,14 +442,14 @@ async fn look_up_batch(
     with_db_timeout(load).await
 }
 
-/// The work of the commit batcher: applies, in one transaction, all events whose calls have
-/// returned at about the same moment.
+/// Applies one event, or several that may share, in one transaction, and measures the transaction.
 async fn commit_batch(
     committer: Arc<Committer>,
     batch: Vec<CalledEvent>,
+    lock_timeout: Duration,
 ) -> Result<Vec<Step>, HandlerError> {
     let started_at = Instant::now();
-    let result = with_db_timeout(committer.commit(&batch, LOCK_TIMEOUT)).await;
+    let result = with_db_timeout(committer.commit(&batch, lock_timeout)).await;
     metrics::histogram!(metric::INBOX_BATCH).record(batch.len() as f64);
     metrics::histogram!(metric::INBOX_BATCH_SECONDS).record(started_at.elapsed());
     result

@@ -76,6 +76,10 @@ pub trait Repairer: Send + Sync + 'static {
     /// You get the lost events of one aggregate in sequence order. Write everything that the original
     /// transaction wrote, and [schedule](crate::timeouts::schedule) or cancel its timeouts again.
     ///
+    /// The events of one aggregate share `tx`, and no other aggregate does. So if you set the acting
+    /// user with `SET LOCAL`, set it for every event, or event 2 is repaired with the user of event 1.
+    /// A deferred trigger runs only after the last event.
+    ///
     /// # Errors
     /// After an error, the transaction rolls back and the aggregate stays blocked. The library tries
     /// again every few seconds, logs the error once, and shows it in `/health/status`.

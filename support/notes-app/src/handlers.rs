@@ -31,9 +31,12 @@ pub fn work(place: &str, note: &str) {
     tracing::warn!(place, note, "working");
 }
 
+/// The events share transactions and the timeouts do not, so that the tests see the ids in both cases.
 pub fn for_events() -> Handlers {
     let limits = CallLimits::from_timeout(Duration::from_secs(10));
-    Handlers::new().on_external(Archive::default(), &limits)
+    Handlers::new()
+        .on_external(Archive::default(), &limits)
+        .with_shared_transactions()
 }
 
 pub fn for_timeouts() -> Handlers {

@@ -11,7 +11,7 @@ use outbox_core::{
 };
 use uuid::Uuid;
 
-use crate::support::{Inbox, Instruction, Recorder, message, retry_until_applied};
+use crate::support::{Inbox, Instruction, Recorder, Transactions, message, retry_until_applied};
 
 /// The recorder without its external call.
 struct Local;
@@ -30,7 +30,7 @@ fn local_consumer(inbox: &Inbox) -> Consumer {
     Consumer::new(
         Outbox::new(inbox.db.clone()),
         inbox.subscription.clone(),
-        Handlers::new().on(Local),
+        Handlers::new().on(Local).with_shared_transactions(),
         ConsumerConfig::default(),
     )
     .unwrap()
@@ -74,7 +74,7 @@ async fn consecutive_events_share_transactions_and_take_effect_once() {
 
 #[tokio::test]
 async fn events_with_an_external_call_get_a_transaction_each() {
-    let inbox = Inbox::new().await;
+    let inbox = Inbox::new().await.with(Transactions::Shared);
     let consumer = inbox.consumer();
     let id = Uuid::now_v7();
     consumer.deliver(&messages(id, 1..=20)).await.unwrap();

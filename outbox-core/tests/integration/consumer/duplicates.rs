@@ -7,11 +7,13 @@ use test_support::eventually;
 use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain};
 use uuid::Uuid;
 
-use crate::support::{Inbox, message, message_with, with_header};
+use crate::support::{
+    Inbox, Transactions, message, message_with, test_with_both_choices, with_header,
+};
 
-#[tokio::test]
-async fn a_second_delivery_has_no_second_effect() {
-    let inbox = Inbox::new().await;
+test_with_both_choices!(a_second_delivery_has_no_second_effect);
+async fn a_second_delivery_has_no_second_effect(transactions: Transactions) {
+    let inbox = Inbox::new().await.with(transactions);
     let consumer = inbox.consumer();
     let id = Uuid::now_v7();
     let event = message(id, 1, "apply");
@@ -35,9 +37,9 @@ async fn a_second_delivery_has_no_second_effect() {
     assert_eq!(inbox.effects(id).await, [1]);
 }
 
-#[tokio::test]
-async fn the_same_event_twice_in_one_batch_has_one_effect() {
-    let inbox = Inbox::new().await;
+test_with_both_choices!(the_same_event_twice_in_one_batch_has_one_effect);
+async fn the_same_event_twice_in_one_batch_has_one_effect(transactions: Transactions) {
+    let inbox = Inbox::new().await.with(transactions);
     let id = Uuid::now_v7();
     let first = message(id, 1, "apply");
     let second = message(id, 2, "apply");
@@ -67,9 +69,9 @@ async fn an_event_without_its_processed_id_is_still_known_by_its_sequence() {
     assert_eq!(inbox.effects(id).await, [1, 2]);
 }
 
-#[tokio::test]
-async fn another_event_under_a_known_sequence_is_a_dead_letter() {
-    let inbox = Inbox::new().await;
+test_with_both_choices!(another_event_under_a_known_sequence_is_a_dead_letter);
+async fn another_event_under_a_known_sequence_is_a_dead_letter(transactions: Transactions) {
+    let inbox = Inbox::new().await.with(transactions);
     let consumer = inbox.consumer();
     let aggregate = Uuid::now_v7();
     let events: Vec<(Uuid, WireMessage)> = (1..=3)
@@ -140,10 +142,10 @@ async fn a_deleted_durable_consumer_is_recreated_without_a_second_effect() {
     running.stop().await;
 }
 
-#[tokio::test]
-async fn a_consumer_replays_events_that_a_restore_lost() {
+test_with_both_choices!(a_consumer_replays_events_that_a_restore_lost);
+async fn a_consumer_replays_events_that_a_restore_lost(transactions: Transactions) {
     let outbox = TestOutbox::new().await;
-    let inbox = Inbox::subscribed_to(&outbox).await;
+    let inbox = Inbox::subscribed_to(&outbox).await.with(transactions);
     let id = Uuid::now_v7();
     for sequence in 1..=5 {
         outbox.append_payload(id, sequence, json!("apply")).await;

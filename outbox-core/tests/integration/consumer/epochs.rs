@@ -12,7 +12,7 @@ use test_support::things::{TestOutbox, ThingHappened, WAIT_TIMEOUT};
 use test_support::{Postgres, await_rows, eventually};
 use uuid::Uuid;
 
-use crate::support::{Inbox, message, retry_until_applied};
+use crate::support::{Inbox, Transactions, message, retry_until_applied, test_with_both_choices};
 
 /// Notes what each call is told, and fails the calls of the payload "fail".
 #[derive(Clone, Default)]
@@ -85,9 +85,11 @@ async fn only_an_event_from_before_a_restore_may_have_unrecorded_calls() {
     );
 }
 
-#[tokio::test]
-async fn an_event_is_retried_if_the_database_is_restored_during_its_call() {
-    let inbox = Inbox::new().await;
+test_with_both_choices!(an_event_is_retried_if_the_database_is_restored_during_its_call);
+async fn an_event_is_retried_if_the_database_is_restored_during_its_call(
+    transactions: Transactions,
+) {
+    let inbox = Inbox::new().await.with(transactions);
     let consumer = inbox.consumer();
     let aggregate = Uuid::now_v7();
     let messages = [message(aggregate, 1, "call_until_released")];

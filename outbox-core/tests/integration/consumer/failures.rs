@@ -16,7 +16,10 @@ use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain};
 use test_support::{Postgres, eventually};
 use uuid::Uuid;
 
-use crate::support::{Inbox, Running, message, quick, retry_until_applied, with_header};
+use crate::support::{
+    Inbox, Running, Transactions, message, quick, retry_until_applied, test_with_both_choices,
+    with_header,
+};
 
 #[tokio::test]
 async fn a_clock_that_is_set_back_does_not_prolong_a_backoff() {
@@ -128,11 +131,13 @@ async fn an_unreadable_event_that_an_operator_has_discarded_stays_discarded() {
     assert_eq!(inbox.dead_letters().await, []);
 }
 
+test_with_both_choices!(an_event_whose_handler_has_aborted_the_transaction_is_not_lost);
 /// The client reports a successful commit all the same.
-#[tokio::test]
-async fn an_event_whose_handler_has_aborted_the_transaction_is_not_lost() {
+async fn an_event_whose_handler_has_aborted_the_transaction_is_not_lost(
+    transactions: Transactions,
+) {
     for instruction in ["ignore_failed_statement", "cancel_a_savepoint"] {
-        let inbox = Inbox::new().await;
+        let inbox = Inbox::new().await.with(transactions);
         let consumer = inbox.consumer_with(|config| config.max_attempts = 2);
         let id = Uuid::now_v7();
         assert_eq!(
@@ -157,9 +162,9 @@ async fn an_event_whose_handler_has_aborted_the_transaction_is_not_lost() {
     }
 }
 
-#[tokio::test]
-async fn a_rejected_event_is_a_dead_letter_at_once() {
-    let inbox = Inbox::new().await;
+test_with_both_choices!(a_rejected_event_is_a_dead_letter_at_once);
+async fn a_rejected_event_is_a_dead_letter_at_once(transactions: Transactions) {
+    let inbox = Inbox::new().await.with(transactions);
     let consumer = inbox.consumer();
     let other = Uuid::now_v7();
     let batch = [
@@ -231,9 +236,9 @@ async fn an_outage_of_the_handler_costs_no_event_an_attempt() {
     assert_eq!(inbox.dead_letters().await, []);
 }
 
-#[tokio::test]
-async fn an_effect_the_database_refuses_to_all_costs_no_attempt() {
-    let inbox = Inbox::new().await;
+test_with_both_choices!(an_effect_the_database_refuses_to_all_costs_no_attempt);
+async fn an_effect_the_database_refuses_to_all_costs_no_attempt(transactions: Transactions) {
+    let inbox = Inbox::new().await.with(transactions);
     let consumer = inbox.consumer_with(|config| config.max_attempts = 1);
     let aggregates: Vec<Uuid> = (0..5).map(|_| Uuid::now_v7()).collect();
     let batch: Vec<WireMessage> = aggregates

@@ -11,14 +11,16 @@ use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain, run};
 use test_support::{await_count, eventually};
 use uuid::Uuid;
 
-use crate::support::{Inbox, message, retry_until_applied};
+use crate::support::{Inbox, Transactions, message, retry_until_applied};
 
 /// A slow disk is enough for that. Here a trigger interrupts every transaction with more than one
 /// effect.
 #[tokio::test]
 async fn a_batch_that_takes_too_long_is_applied_in_parts() {
     let outbox = TestOutbox::new().await;
-    let inbox = Inbox::subscribed_to(&outbox).await;
+    let inbox = Inbox::subscribed_to(&outbox)
+        .await
+        .with(Transactions::Shared);
     let too_long = "
         CREATE FUNCTION interrupt() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
             IF (SELECT count(*) FROM effects WHERE xmin::text = pg_current_xact_id()::text) > 1 THEN

@@ -14,7 +14,10 @@ use test_support::eventually;
 use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain, replication};
 use uuid::Uuid;
 
-use crate::support::{Inbox, message, retry_until_applied, retry_until_dead, with_header};
+use crate::support::{
+    Inbox, Transactions, message, retry_until_applied, retry_until_dead, test_with_both_choices,
+    with_header,
+};
 
 #[tokio::test]
 async fn an_event_that_needs_another_database_waits_for_it_and_delays_no_other() {
@@ -36,10 +39,10 @@ async fn an_event_that_needs_another_database_waits_for_it_and_delays_no_other()
     assert_eq!(inbox.parked(id).await, [(1, "retry".to_owned(), 0)]);
 }
 
-#[tokio::test]
-async fn a_poison_event_becomes_a_dead_letter_and_delays_no_other() {
+test_with_both_choices!(a_poison_event_becomes_a_dead_letter_and_delays_no_other);
+async fn a_poison_event_becomes_a_dead_letter_and_delays_no_other(transactions: Transactions) {
     for instruction in ["fail_to_apply", "fail_to_call", "panic"] {
-        let inbox = Inbox::new().await;
+        let inbox = Inbox::new().await.with(transactions);
         let consumer = inbox.consumer_with(|config| config.max_attempts = 3);
         let [before, poison, after] = [(); 3].map(|()| Uuid::now_v7());
         let poisoned = message(poison, 1, instruction);
@@ -157,9 +160,9 @@ async fn more_poison_than_a_batch_holds_does_not_stop_the_good_ones() {
     .await;
 }
 
-#[tokio::test]
-async fn no_message_content_keeps_other_messages_from_being_stored() {
-    let inbox = Inbox::new().await;
+test_with_both_choices!(no_message_content_keeps_other_messages_from_being_stored);
+async fn no_message_content_keeps_other_messages_from_being_stored(transactions: Transactions) {
+    let inbox = Inbox::new().await.with(transactions);
     let consumer = inbox.consumer();
     let other = |sequence| message(Uuid::now_v7(), sequence, "apply");
     // Too long for an index, and nothing that could be compressed.
@@ -224,9 +227,9 @@ async fn no_message_content_keeps_other_messages_from_being_stored() {
     while consumer.deliver_parked().await.unwrap() > 0 {}
 }
 
-#[tokio::test]
-async fn an_event_that_fails_slowly_delays_no_other_for_ever() {
-    let inbox = Inbox::new().await;
+test_with_both_choices!(an_event_that_fails_slowly_delays_no_other_for_ever);
+async fn an_event_that_fails_slowly_delays_no_other_for_ever(transactions: Transactions) {
+    let inbox = Inbox::new().await.with(transactions);
     let consumer = inbox.consumer();
     let [locked, free] = [(); 2].map(|()| Uuid::now_v7());
     // As an abandoned session would: only this event waits for the lock, and then fails.
@@ -253,11 +256,11 @@ async fn an_event_that_fails_slowly_delays_no_other_for_ever() {
     retry_until_applied(&inbox, &consumer, locked, &[1]).await;
 }
 
+test_with_both_choices!(a_locked_inbox_row_delays_only_its_own_aggregate);
 /// An administrator's transaction, or a session whose client is gone, may hold a row for minutes.
-#[tokio::test]
-async fn a_locked_inbox_row_delays_only_its_own_aggregate() {
+async fn a_locked_inbox_row_delays_only_its_own_aggregate(transactions: Transactions) {
     let outbox = TestOutbox::new().await;
-    let mut inbox = Inbox::subscribed_to(&outbox).await;
+    let mut inbox = Inbox::subscribed_to(&outbox).await.with(transactions);
     let options = replication(&inbox.db).options([("lock_timeout", "200ms")]);
     let holder = std::mem::replace(
         &mut inbox.db,

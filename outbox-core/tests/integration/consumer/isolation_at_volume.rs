@@ -19,6 +19,8 @@ use test_support::{Nats, Postgres, eventually};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::support::Transactions;
+
 const INSTANCES: usize = 3;
 const EVENTS_PER_AGGREGATE: i64 = 3;
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(180);
@@ -143,7 +145,11 @@ impl Scenario {
     }
 
     /// Each instance has the four connections that a service gives to its consumers.
-    async fn start_instances(&self, shutdown: &CancellationToken) -> JoinSet<()> {
+    async fn start_instances(
+        &self,
+        transactions: Transactions,
+        shutdown: &CancellationToken,
+    ) -> JoinSet<()> {
         let mut instances = JoinSet::new();
         for _ in 0..INSTANCES {
             let pool = PgPoolOptions::new()
@@ -151,6 +157,7 @@ impl Scenario {
                 .connect_lazy_with(replication(&self.db));
             let broker = broker(Nats::shared().await.unwrap(), "counters").await;
             let limits = CallLimits::from_timeout(Duration::from_millis(500)).with_concurrency(32);
+            let handlers = Handlers::new().on_external(self.dependency.clone(), &limits);
             // The test counts calls. If a busy machine delays a renewal until the lease expires,
             // another instance rightly repeats the call. No instance dies, so a long lease is free.
             let mut config = RuntimeConfig::default();
@@ -158,7 +165,7 @@ impl Scenario {
             let runtime = Runtime::new(outbox_core::Outbox::new(pool), broker, config)
                 .with_consumer(
                     Subscription::new(self.producer.name.clone(), "counters"),
-                    Handlers::new().on_external(self.dependency.clone(), &limits),
+                    transactions.apply_to(handlers),
                 );
             let shutdown = shutdown.clone();
             instances.spawn(async { runtime.run(shutdown).await.unwrap() });
@@ -317,7 +324,7 @@ const COMPLETE: &str = "SELECT count(*) FROM counters WHERE applied = '{1,2,3}'"
 const FAILURES: &str = "SELECT sum(failures) FROM parked_events";
 const STATEMENTS: &str = "SELECT last_value FROM statements";
 
-async fn assert_isolation(seed: u64, aggregates: usize) {
+async fn assert_isolation(transactions: Transactions, seed: u64, aggregates: usize) {
     let scenario = Scenario::new(seed, aggregates).await;
     let mut lock = scenario.db.begin().await.unwrap();
     sqlx::query("SELECT FROM counters WHERE fault = 'Locked' FOR UPDATE")
@@ -325,7 +332,7 @@ async fn assert_isolation(seed: u64, aggregates: usize) {
         .await
         .unwrap();
     let shutdown = CancellationToken::new();
-    let instances = scenario.start_instances(&shutdown).await;
+    let instances = scenario.start_instances(transactions, &shutdown).await;
     scenario.publish(false).await;
 
     scenario.assert_good_aggregates_complete().await;
@@ -352,5 +359,11 @@ async fn assert_isolation(seed: u64, aggregates: usize) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long drill"]
 async fn thousands_of_bad_aggregates_from_a_new_seed_delay_no_good_one() {
-    assert_isolation(fastrand::u64(..1_000_000), 4_000).await;
+    assert_isolation(Transactions::Own, fastrand::u64(..1_000_000), 4_000).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long drill"]
+async fn thousands_of_bad_aggregates_delay_no_good_one_in_shared_transactions() {
+    assert_isolation(Transactions::Shared, fastrand::u64(..1_000_000), 4_000).await;
 }

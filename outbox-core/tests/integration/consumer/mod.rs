@@ -14,5 +14,6 @@ mod plans;
 mod releases;
 mod subscriptions;
 mod timeouts;
+mod transactions;
 mod versions;
 mod waiting;

@@ -13,12 +13,13 @@ use test_support::{await_count, eventually};
 use uuid::Uuid;
 
 use crate::support::{
-    Inbox, Instruction, Recorder, Running, message, retry_until_applied, with_header,
+    Inbox, Instruction, Recorder, Running, Transactions, message, retry_until_applied,
+    test_with_both_choices, with_header,
 };
 
-#[tokio::test]
-async fn events_that_come_out_of_order_take_effect_in_order() {
-    let inbox = Inbox::new().await;
+test_with_both_choices!(events_that_come_out_of_order_take_effect_in_order);
+async fn events_that_come_out_of_order_take_effect_in_order(transactions: Transactions) {
+    let inbox = Inbox::new().await.with(transactions);
     let consumer = inbox.consumer();
     let id = Uuid::now_v7();
     let events: Vec<WireMessage> = (1..=5)
@@ -37,9 +38,11 @@ async fn events_that_come_out_of_order_take_effect_in_order() {
     assert_eq!(inbox.parked(id).await, []);
 }
 
-#[tokio::test]
-async fn an_unknown_type_takes_its_place_in_the_order_and_has_no_effect() {
-    let inbox = Inbox::new().await;
+test_with_both_choices!(an_unknown_type_takes_its_place_in_the_order_and_has_no_effect);
+async fn an_unknown_type_takes_its_place_in_the_order_and_has_no_effect(
+    transactions: Transactions,
+) {
+    let inbox = Inbox::new().await.with(transactions);
     let id = Uuid::now_v7();
     let unknown = with_header(message(id, 2, "apply"), "ce-type", Some("SomethingElse"));
     let batch = [message(id, 1, "apply"), unknown, message(id, 3, "apply")];
@@ -51,10 +54,10 @@ async fn an_unknown_type_takes_its_place_in_the_order_and_has_no_effect() {
 }
 
 /// Publishes the events of many aggregates, and runs instances until all took effect.
-async fn consume_with_three_instances(shuffled_and_doubled: bool) {
+async fn consume_with_three_instances(transactions: Transactions, shuffled_and_doubled: bool) {
     const LENGTH: i64 = 12;
     let outbox = TestOutbox::new().await;
-    let inbox = Inbox::subscribed_to(&outbox).await;
+    let inbox = Inbox::subscribed_to(&outbox).await.with(transactions);
     let aggregates: Vec<Uuid> = (0..50).map(|_| Uuid::now_v7()).collect();
     if shuffled_and_doubled {
         let mut messages: Vec<WireMessage> = Vec::new();
@@ -119,20 +122,20 @@ async fn consume_with_three_instances(shuffled_and_doubled: bool) {
     assert_eq!(inbox.dead_letters().await, []);
 }
 
-#[tokio::test]
-async fn three_instances_apply_every_event_once_and_in_order() {
-    consume_with_three_instances(false).await;
+test_with_both_choices!(three_instances_apply_every_event_once_and_in_order);
+async fn three_instances_apply_every_event_once_and_in_order(transactions: Transactions) {
+    consume_with_three_instances(transactions, false).await;
 }
 
-#[tokio::test]
-async fn three_instances_reorder_and_deduplicate_a_shuffled_stream() {
-    consume_with_three_instances(true).await;
+test_with_both_choices!(three_instances_reorder_and_deduplicate_a_shuffled_stream);
+async fn three_instances_reorder_and_deduplicate_a_shuffled_stream(transactions: Transactions) {
+    consume_with_three_instances(transactions, true).await;
 }
 
+test_with_both_choices!(an_event_whose_predecessor_is_lost_meanwhile_waits_for_it);
 /// The inbox is restored between the call and the commit.
-#[tokio::test]
-async fn an_event_whose_predecessor_is_lost_meanwhile_waits_for_it() {
-    let inbox = Inbox::new().await;
+async fn an_event_whose_predecessor_is_lost_meanwhile_waits_for_it(transactions: Transactions) {
+    let inbox = Inbox::new().await.with(transactions);
     let consumer = inbox.consumer();
     let id = Uuid::now_v7();
     let first = message(id, 1, "apply");

@@ -17,7 +17,7 @@ use test_support::things::{ThingHappened, WAIT_TIMEOUT, context};
 use test_support::{await_rows, eventually};
 use uuid::Uuid;
 
-use crate::support::{Inbox, Running, message, quick};
+use crate::support::{Inbox, Running, Transactions, message, quick, test_with_both_choices};
 
 fn dispatcher(inbox: &Inbox) -> Dispatcher {
     Dispatcher::new(
@@ -28,9 +28,13 @@ fn dispatcher(inbox: &Inbox) -> Dispatcher {
     .unwrap()
 }
 
-#[tokio::test]
-async fn only_a_committed_and_due_timeout_takes_effect_and_a_failing_one_holds_back_no_event() {
-    let inbox = Inbox::new().await;
+test_with_both_choices!(
+    only_a_committed_and_due_timeout_takes_effect_and_a_failing_one_holds_back_no_event
+);
+async fn only_a_committed_and_due_timeout_takes_effect_and_a_failing_one_holds_back_no_event(
+    transactions: Transactions,
+) {
+    let inbox = Inbox::new().await.with(transactions);
     let outbox = Outbox::new(inbox.db.clone());
     let [due, replaced, rolled_back, failing] = [1, 2, 3, 4].map(Uuid::from_u128);
     for (key, hours, instruction) in [

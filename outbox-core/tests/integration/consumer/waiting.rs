@@ -14,7 +14,9 @@ use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain, replication, run};
 use test_support::{await_rows, eventually};
 use uuid::Uuid;
 
-use crate::support::{Inbox, message, retry_until_applied, with_header};
+use crate::support::{
+    Inbox, Transactions, message, retry_until_applied, test_with_both_choices, with_header,
+};
 
 /// The first events of `count` new aggregates.
 fn first_events(count: usize, instruction: &str) -> Vec<WireMessage> {
@@ -358,9 +360,9 @@ async fn calls_keep_to_the_rate() {
     assert!(started_at.elapsed() >= Duration::from_secs(1));
 }
 
-#[tokio::test]
-async fn retries_commit_alone_and_leave_connections_to_new_events() {
-    let mut inbox = Inbox::new().await;
+test_with_both_choices!(retries_commit_alone_and_leave_connections_to_new_events);
+async fn retries_commit_alone_and_leave_connections_to_new_events(transactions: Transactions) {
+    let mut inbox = Inbox::new().await.with(transactions);
     let small_pool = PgPoolOptions::new()
         .max_connections(4)
         .connect_with(replication(&inbox.db))

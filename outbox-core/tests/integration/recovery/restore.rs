@@ -11,6 +11,8 @@ use serde_json::json;
 use test_support::things::{TestOutbox, ThingHappened, context, drain, replay, run};
 use uuid::Uuid;
 
+use crate::support::{Transactions, test_with_both_choices};
+
 #[tokio::test]
 async fn two_events_with_one_sequence_are_an_error_in_a_handler_too() {
     let outbox = TestOutbox::new().await;
@@ -142,13 +144,12 @@ impl Handler<ThingHappened> for Echo {
     }
 }
 
-#[tokio::test]
-async fn a_handler_never_publishes_a_change_twice_after_a_restore() {
+test_with_both_choices!(a_handler_never_publishes_a_change_twice_after_a_restore);
+async fn a_handler_never_publishes_a_change_twice_after_a_restore(transactions: Transactions) {
     let outbox = TestOutbox::new().await;
     let handle = outbox_core::Outbox::new(outbox.db.clone());
-    let inbox = TestInbox::new(outbox.db.clone(), Handlers::new().on(Echo))
-        .await
-        .unwrap();
+    let handlers = transactions.apply_to(Handlers::new().on(Echo));
+    let inbox = TestInbox::new(outbox.db.clone(), handlers).await.unwrap();
     let deliver = async |key| {
         inbox
             .deliver(key, 1, &ThingHappened(json!(key)))

@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::Recorder;
+use super::{Recorder, Transactions};
 
 pub struct Inbox {
     pub db: PgPool,
@@ -22,6 +22,7 @@ pub struct Inbox {
     pub handler: Recorder,
     pub health: outbox_core::telemetry::Health,
     pub limits: CallLimits,
+    pub transactions: Transactions,
 }
 
 impl Inbox {
@@ -53,6 +54,14 @@ impl Inbox {
             health: Default::default(),
             handler: Recorder::default(),
             limits: CallLimits::from_timeout(Duration::from_hours(1)).with_concurrency(100),
+            transactions: Transactions::Own,
+        }
+    }
+
+    pub fn with(self, transactions: Transactions) -> Self {
+        Self {
+            transactions,
+            ..self
         }
     }
 
@@ -71,7 +80,8 @@ impl Inbox {
     }
 
     pub fn handlers(&self) -> Handlers {
-        Handlers::new().on_external(self.handler.clone(), &self.limits)
+        let handlers = Handlers::new().on_external(self.handler.clone(), &self.limits);
+        self.transactions.apply_to(handlers)
     }
 
     /// Runs a consumer of the stream, with its reconciler, at the broker that all tests share.

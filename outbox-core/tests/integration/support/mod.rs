@@ -3,6 +3,7 @@
 mod inbox;
 mod messages;
 mod recorder;
+mod transactions;
 
 use test_support::eventually;
 use test_support::things::{TestOutbox, WAIT_TIMEOUT};
@@ -10,6 +11,8 @@ use test_support::things::{TestOutbox, WAIT_TIMEOUT};
 pub use self::inbox::{Inbox, Running, quick, retry_until_applied, retry_until_dead};
 pub use self::messages::{message, message_with, with_header};
 pub use self::recorder::{Instruction, Recorder};
+pub use self::transactions::Transactions;
+pub(crate) use self::transactions::test_with_both_choices;
 
 /// Waits until `expected` deliveries match `condition`.
 pub async fn await_count(outbox: &TestOutbox, condition: &str, expected: i64) {
