@@ -1,13 +1,13 @@
 //! `cargo dev bench`: throughput and latency, each against a baseline from the same run.
 
 mod audit;
-mod busy_aggregate;
 mod cdc;
 mod cluster;
 mod consumer;
 mod faults;
 mod gateway;
 mod http;
+mod library;
 mod load;
 mod orders;
 mod overload;
@@ -74,6 +74,8 @@ impl Options {
 enum Part {
     /// One aggregate, versus many
     BusyAggregate,
+    /// A transaction for each event, versus sharing
+    Transactions,
     /// A backlog, and a gateway that takes 300 ms
     GatewayBacklog,
     /// The same gateway, with and without outliers
@@ -285,7 +287,8 @@ async fn bench(options: Options) -> anyhow::Result<()> {
 
 async fn measure(part: Part, bench: &mut Bench) -> anyhow::Result<()> {
     match part {
-        Part::BusyAggregate => busy_aggregate::busy_aggregate(bench).await,
+        Part::BusyAggregate => library::busy_aggregate(bench).await,
+        Part::Transactions => library::transactions(bench).await,
         Part::GatewayBacklog => gateway::gateway_backlog(bench).await,
         Part::GatewayLatency => gateway::gateway_latency(bench).await,
         Part::GatewayRate => gateway::gateway_rate(bench).await,

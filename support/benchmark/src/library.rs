@@ -1,4 +1,4 @@
-//! Events of one aggregate from append to effect, versus events of many. The library runs in this
+//! Events from append to effect, with a handler that inserts one row. The library runs in this
 //! process.
 
 use std::time::{Duration, Instant};
@@ -20,14 +20,29 @@ use crate::{Bench, order_request, relay};
 const EVENTS: u64 = 10_000;
 const TIMEOUT: Duration = Duration::from_secs(600);
 
+/// The default of a transaction for each event. The baseline has shared transactions.
+pub async fn transactions(bench: &mut Bench) -> anyhow::Result<()> {
+    let events = event_count(bench);
+    for (metric, aggregates) in [("many aggregates", events), ("one aggregate", 1)] {
+        let events_each = events / aggregates;
+        let (own, shared) = bench
+            .alternate(
+                async || measure(bench, default_handlers(), aggregates, events_each).await,
+                async || measure(bench, sharing_handlers(), aggregates, events_each).await,
+            )
+            .await?;
+        bench.row(metric, "events/s", own).baseline(shared);
+    }
+    Ok(())
+}
+
+/// The events of one aggregate, in shared transactions. The baseline has an aggregate for each event.
 pub async fn busy_aggregate(bench: &mut Bench) -> anyhow::Result<()> {
-    // Full size up to `--smaller 50`. Above that, as in the smoke test, it shrinks by one step for
-    // each 50.
-    let events = EVENTS / bench.smaller.div_ceil(50);
+    let events = event_count(bench);
     let (one, many) = bench
         .alternate(
-            async || measure(bench, 1, events).await,
-            async || measure(bench, events, 1).await,
+            async || measure(bench, sharing_handlers(), 1, events).await,
+            async || measure(bench, sharing_handlers(), events, 1).await,
         )
         .await?;
     bench
@@ -36,6 +51,20 @@ pub async fn busy_aggregate(bench: &mut Bench) -> anyhow::Result<()> {
         .at_least(0.2);
     bench.memory(peak_megabytes(std::process::id()));
     Ok(())
+}
+
+/// Full size up to `--smaller 50`. Above that, as in the smoke test, it shrinks by one step for each
+/// 50.
+fn event_count(bench: &Bench) -> u64 {
+    EVENTS / bench.smaller.div_ceil(50)
+}
+
+fn default_handlers() -> Handlers {
+    Handlers::new().on(InsertRow)
+}
+
+fn sharing_handlers() -> Handlers {
+    default_handlers().with_shared_transactions()
 }
 
 /// One statement for each event.
@@ -58,7 +87,12 @@ impl Handler<ThingHappened> for InsertRow {
 }
 
 /// Returns events a second.
-async fn measure(bench: &Bench, aggregates: u64, events_each: u64) -> anyhow::Result<f64> {
+async fn measure(
+    bench: &Bench,
+    handlers: Handlers,
+    aggregates: u64,
+    events_each: u64,
+) -> anyhow::Result<f64> {
     let servers = relay::Outbox::new(bench).await?;
     let outbox = Outbox::new(servers.clients().await?);
     let db = outbox.pool();
@@ -75,10 +109,7 @@ async fn measure(bench: &Bench, aggregates: u64, events_each: u64) -> anyhow::Re
         config,
     )
     .with_stream(stream.clone())
-    .with_consumer(
-        Subscription::new(stream, "bench"),
-        Handlers::new().on(InsertRow),
-    );
+    .with_consumer(Subscription::new(stream, "bench"), handlers);
     let shutdown = CancellationToken::new();
     let running = tokio::spawn(runtime.run(shutdown.clone()));
     // The first event shows that the consumer has started.
