@@ -237,9 +237,13 @@ impl Outbox {
 /// connections, so that first attempts always find room. The application uses the pool too, so at
 /// most ten connections count. A pool of ten or more thus allows nine such transactions, of which
 /// five may be retries.
+///
+/// With only two connections, none stays free. Otherwise each retry that waits for a lock would hold
+/// the only connection on which a first attempt can commit alone.
 fn single_event_connections(connections: u32) -> Bulkhead {
     let connections = connections.clamp(1, 10) as usize;
-    Bulkhead::new(connections - 1, connections / 2)
+    let retries = connections / 2;
+    Bulkhead::new((connections - 1).max(retries + 1), retries)
 }
 
 /// A database transaction to which you can append events. The transaction dereferences to its

@@ -362,9 +362,19 @@ async fn calls_keep_to_the_rate() {
 
 test_with_both_choices!(retries_commit_alone_and_leave_connections_to_new_events);
 async fn retries_commit_alone_and_leave_connections_to_new_events(transactions: Transactions) {
+    assert_retries_use_half_of(4, transactions).await;
+}
+
+/// service-kit gives its handlers two connections if `DATABASE_POOL` is 10.
+#[tokio::test]
+async fn retries_leave_one_of_two_connections_to_new_events() {
+    assert_retries_use_half_of(2, Transactions::Own).await;
+}
+
+async fn assert_retries_use_half_of(connections: u32, transactions: Transactions) {
     let mut inbox = Inbox::new().await.with(transactions);
     let small_pool = PgPoolOptions::new()
-        .max_connections(4)
+        .max_connections(connections)
         .connect_with(replication(&inbox.db))
         .await
         .unwrap();
@@ -402,7 +412,7 @@ async fn retries_commit_alone_and_leave_connections_to_new_events(transactions: 
     let (retried, ()) = tokio::join!(consumer.deliver_parked(), async {
         inbox.await_calls(20).await;
         let hanging = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
-        await_rows(&admin, hanging, &["2"]).await;
+        await_rows(&admin, hanging, &[&(connections / 2).to_string()]).await;
         assert_eq!(
             consumer.deliver(&first_events(5, "apply")).await.unwrap(),
             [Applied; 5]
