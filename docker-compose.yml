@@ -193,12 +193,8 @@ services:
       UI_ADDR: 0.0.0.0:8000
       UI_ALLOW_ANONYMOUS: "true" # the port is published on loopback only
       UI_HINT: |
-        # Place an order:
         curl 127.0.0.1:${ORDER_PORT:-8080}/orders -H 'content-type: application/json' \
           -d '{"customer_id":"0197a5c0-0000-7000-8000-000000000009","total":{"amount":12500,"currency":"EUR"}}'
-
-        # Or start steady traffic:
-        docker compose up --wait --no-deps --force-recreate traffic
     ports:
       - 127.0.0.1:${UI_PORT:-8000}:8000
     healthcheck: { <<: *probe, test: [CMD, outboxctl, serve, --health-check] }

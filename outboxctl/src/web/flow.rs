@@ -61,7 +61,10 @@ fn first_event(hint: Option<&str>) -> Markup {
         section.empty {
             h2 { "No events yet" }
             p.quiet { "As soon as a service commits its first event, this page shows where the event is." }
-            @if let Some(hint) = hint { (verbatim(hint.trim_end().as_bytes())) }
+            @if let Some(hint) = hint {
+                p { "To get started:" }
+                (verbatim(hint.trim_end().as_bytes()))
+            }
         }
     }
 }

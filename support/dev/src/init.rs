@@ -56,7 +56,8 @@ pub fn init(options: &Init) -> anyhow::Result<()> {
 
     let shown = options.path.display();
     println!("\n✓ {shown} depends on {} at {commit:.12}\n", origin.url());
-    println!("  cd {shown}    and read its README.md");
+    println!("Read its README.md, and add your first service:");
+    println!("  cd {shown}");
     println!("  cargo dev new booking --publishes RoomBooked,RoomVacated\n");
     warn_about_the_pin(options, &origin)
 }

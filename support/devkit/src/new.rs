@@ -440,8 +440,9 @@ fn report(service: &str, new_files: usize, edits: &[Edit]) {
     print_line!("\n{GREEN}✓{PLAIN} {BOLD}{service}{PLAIN}: {new_files} new files, and changes in");
     let paths: Vec<&str> = edits.iter().map(|edit| edit.path).collect();
     print_line!("  {}\n", paths.join(", "));
-    print_line!("  {CYAN}cargo test --workspace{PLAIN}    tests its guarantees on real servers");
-    print_line!("  {CYAN}cargo dev{PLAIN}                 runs it beside the other services");
+    print_line!("Test its guarantees on real servers, and run it beside the other services:");
+    print_line!("  {CYAN}cargo test --workspace{PLAIN}");
+    print_line!("  {CYAN}cargo dev{PLAIN}");
 }
 
 /// The latest version of an event in its producer's contract.

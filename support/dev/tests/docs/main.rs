@@ -1,8 +1,9 @@
-//! The documentation names only what exists, and the AsyncAPI documents are valid.
+//! The documentation names only what exists, its commands can be pasted, and the AsyncAPI documents are valid.
 
 mod asyncapi;
 mod known;
 mod names;
 mod page;
+mod shell;
 mod tree;
 mod versions;
