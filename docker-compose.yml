@@ -24,6 +24,7 @@ x-settings: &settings
   HTTP_ADDR: 0.0.0.0:8080
   ADMIN_ADDR: 0.0.0.0:9080
   RELAY: ${RELAY:-embedded}
+  RUST_LOG: # passed on only if your shell or your .env file sets it
   SHUTDOWN_DRAIN: 3s # more than the interval of the probe
   OTEL_EXPORTER_OTLP_ENDPOINT: ${OTEL_EXPORTER_OTLP_ENDPOINT:-} # empty: no spans
   # A proxy of your Docker client cannot reach other containers, so plain HTTP goes around it. HTTPS still uses it.
