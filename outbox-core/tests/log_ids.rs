@@ -1,5 +1,5 @@
-//! The ids in a handler's log lines, under an application's plain subscriber. A process has only one
-//! global subscriber, so these tests need a program of their own.
+//! What an application's plain subscriber gets, above all the ids in a handler's log lines. A process
+//! has only one global subscriber, so these tests need a program of their own.
 
 #![allow(clippy::unwrap_used)] // test helpers may panic
 
@@ -16,7 +16,7 @@ use outbox_core::{
 use serde::{Deserialize, Serialize};
 use sqlx::PgPool;
 use test_support::things::{WAIT_TIMEOUT, database};
-use test_support::{Postgres, eventually};
+use test_support::{Postgres, eventually, new_database};
 use tracing::Level;
 
 static LOG: Mutex<Vec<u8>> = Mutex::new(Vec::new());
@@ -31,6 +31,16 @@ impl Write for LogWriter {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
+}
+
+fn capture_log() {
+    // Only the first test installs the subscriber.
+    let _ = tracing_subscriber::fmt()
+        .with_max_level(Level::INFO)
+        .with_writer(|| LogWriter)
+        .with_ansi(false)
+        .without_time()
+        .try_init();
 }
 
 /// Asserts that each line with this message is within exactly these spans.
@@ -113,13 +123,7 @@ impl Application {
     }
 
     async fn start(handlers: Handlers) -> Self {
-        // Only the first test installs the subscriber.
-        let _ = tracing_subscriber::fmt()
-            .with_max_level(Level::INFO)
-            .with_writer(|| LogWriter)
-            .with_ansi(false)
-            .without_time()
-            .try_init();
+        capture_log();
         let db = database(Postgres::shared().await.unwrap()).await;
         let stream = StreamSpec {
             name: "TEST".into(),
@@ -201,4 +205,16 @@ async fn a_function_for_several_events_logs_the_ids_of_none() {
     application.deliver(&events).await;
     application.await_applied_together(30).await;
     assert_logged("", "handling a batch");
+}
+
+#[tokio::test]
+async fn the_first_migration_logs_no_notice_about_its_table() {
+    capture_log();
+    let url = new_database("first_start").await.unwrap();
+    let db = PgPool::connect(&url).await.unwrap();
+
+    outbox_core::migrate(&db).await.unwrap();
+
+    let log = String::from_utf8(LOG.lock().unwrap().clone()).unwrap();
+    assert!(!log.contains("already exists"), "{log}");
 }

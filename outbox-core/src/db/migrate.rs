@@ -130,10 +130,6 @@ async fn run_next(connection: &mut PgConnection, all: &Migrator) -> Result<bool,
         return Ok(false);
     };
 
-    let mut migrator = Migrator::with_migrations(vec![next.clone()]);
-    migrator.dangerous_set_table_name(all.table_name.clone());
-    migrator.set_ignore_missing(true);
-
     if next.no_tx {
         tx.rollback().await?;
         if !is_direct(&mut *connection).await? {
@@ -145,11 +141,18 @@ async fn run_next(connection: &mut PgConnection, all: &Migrator) -> Result<bool,
         sqlx::raw_sql(AssertSqlSafe(set_all("SET")))
             .execute(&mut *connection)
             .await?;
+        let mut migrator = Migrator::with_migrations(vec![next.clone()]);
+        migrator.dangerous_set_table_name(all.table_name.clone());
+        migrator.set_ignore_missing(true);
         migrator.run_direct(None, connection, false).await?;
         return Ok(true);
     }
-    migrator.set_locking(false);
-    migrator.run_direct(None, &mut *tx, false).await?;
+    // sqlx's migrator would try to create its table before each migration, and the application's log
+    // would get a notice each time that the table exists.
+    if !has_table(&mut tx, all).await? {
+        tx.ensure_migrations_table(&all.table_name).await?;
+    }
+    tx.apply(&all.table_name, next).await?;
     tx.commit().await?;
     Ok(true)
 }
@@ -181,15 +184,11 @@ async fn first_pending<'a>(
     connection: &mut PgConnection,
     migrations: &'a Migrator,
 ) -> Result<Option<&'a Migration>, SetupError> {
-    let has_table: bool = sqlx::query_scalar("SELECT to_regclass($1) IS NOT NULL")
-        .bind(&*migrations.table_name)
-        .fetch_one(&mut *connection)
-        .await?;
     // A reversible migration has two files under one number. Only `sqlx migrate revert` runs the second.
     let mut forward = migrations
         .iter()
         .filter(|migration| migration.migration_type.is_up_migration());
-    if !has_table {
+    if !has_table(connection, migrations).await? {
         return Ok(forward.next());
     }
     let applied = connection
@@ -214,6 +213,14 @@ async fn first_pending<'a>(
         }
     }
     Ok(pending)
+}
+
+/// Returns true if the table exists in which sqlx records `migrations`.
+async fn has_table(connection: &mut PgConnection, migrations: &Migrator) -> sqlx::Result<bool> {
+    sqlx::query_scalar("SELECT to_regclass($1) IS NOT NULL")
+        .bind(&*migrations.table_name)
+        .fetch_one(connection)
+        .await
 }
 
 fn name(migration: &Migration) -> String {
