@@ -23,8 +23,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const SETTINGS: [&str; 3] = [
     "statement_timeout = '15min'",
     // A change of a table waits for its readers, and all later statements wait for the change. A
-    // short timeout unblocks them.
-    "lock_timeout = '1s'",
+    // short timeout unblocks them. But the timeout must be above `deadlock_timeout`, by default one
+    // second, because only then does PostgreSQL cancel an autovacuum that is in the way.
+    "lock_timeout = '1500ms'",
     // This releases the locks if the network drops the connection.
     "idle_in_transaction_session_timeout = '1min'",
 ];
@@ -106,7 +107,7 @@ pub async fn run_migrations(db: &PgPool, migrations: &Migrator) -> Result<(), Se
             match run_next(&mut connection, migrations).await {
                 Ok(true) => {}
                 Ok(false) => return Ok(connection.close().await?),
-                Err(error) if is_lock_timeout(&error) => {
+                Err(error) if is_lock_conflict(&error) => {
                     // This sends the rollback, which releases the locks.
                     connection.ping().await?;
                     tracing::info!(error = error_chain(&error), "a migration waits for a lock");
@@ -227,7 +228,8 @@ fn name(migration: &Migration) -> String {
     format!("{:04} ({})", migration.version, migration.description)
 }
 
-fn is_lock_timeout(error: &SetupError) -> bool {
+/// Returns true after a lock timeout, and if the migration was the victim of a deadlock.
+fn is_lock_conflict(error: &SetupError) -> bool {
     let (SetupError::Database(cause)
     | SetupError::Migrate(
         MigrateError::Execute(cause) | MigrateError::ExecuteMigration(cause, _),
@@ -238,6 +240,5 @@ fn is_lock_timeout(error: &SetupError) -> bool {
     cause
         .as_database_error()
         .and_then(|error| error.code())
-        .as_deref()
-        == Some("55P03")
+        .is_some_and(|code| code == "55P03" || code == "40P01")
 }

@@ -7,6 +7,7 @@ mod cloudevents;
 mod cluster;
 mod consumer;
 mod large_tables;
+mod migrations;
 mod outbox;
 mod own_schema;
 mod permissions;

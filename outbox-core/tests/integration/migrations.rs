@@ -1,0 +1,61 @@
+//! An application's migrations, on a database that is in use.
+
+use outbox_core::db::run_migrations;
+use sqlx::migrate::{Migration, MigrationType, Migrator};
+use sqlx::{Executor, SqlSafeStr};
+use test_support::things::{WAIT_TIMEOUT, database, run};
+use test_support::{Postgres, await_rows};
+use tokio::time::timeout;
+
+fn migrator(sql: &'static str) -> Migrator {
+    let sql = sql.into_sql_str();
+    let migration = Migration::new(1, "note".into(), MigrationType::Simple, sql, false);
+    Migrator::with_migrations(vec![migration])
+}
+
+/// With these costs, the table's autovacuum takes many minutes, like that of a large table.
+const SLOW_TO_VACUUM: &str = "
+    CREATE TABLE orders (id int)
+        WITH (fillfactor = 10, autovacuum_vacuum_cost_delay = 100, autovacuum_vacuum_cost_limit = 1);
+    INSERT INTO orders SELECT generate_series(1, 100000);
+    SELECT pg_stat_force_next_flush()";
+
+#[tokio::test]
+#[ignore = "long drill"]
+async fn a_migration_gets_its_lock_beside_an_autovacuum() {
+    let postgres = Postgres::start_with(&["autovacuum_naptime=1"])
+        .await
+        .unwrap();
+    let db = database(&postgres).await;
+    run(&db, SLOW_TO_VACUUM).await;
+    let vacuums = "SELECT count(*) FROM pg_stat_progress_vacuum WHERE relid = 'orders'::regclass";
+    await_rows(&db, vacuums, &["1"]).await;
+    let migrator = migrator("ALTER TABLE orders ADD note text");
+
+    let result = timeout(WAIT_TIMEOUT, run_migrations(&db, &migrator)).await;
+
+    result.expect("the migration gets its lock").unwrap();
+    await_rows(&db, "SELECT count(note) FROM orders", &["0"]).await;
+}
+
+#[tokio::test]
+async fn a_migration_that_deadlocks_with_a_request_tries_again() {
+    let db = database(Postgres::shared().await.unwrap()).await;
+    run(&db, "CREATE TABLE orders (); CREATE TABLE keys ()").await;
+    let mut request = db.begin().await.unwrap();
+    // The victim is the transaction that looks for a deadlock first.
+    let read_keys = "SET LOCAL deadlock_timeout = '1min'; TABLE keys";
+    request.execute(read_keys).await.unwrap();
+    let migrator = migrator("ALTER TABLE orders ADD note text; ALTER TABLE keys ADD note text");
+
+    let (result, ()) = tokio::join!(run_migrations(&db, &migrator), async {
+        let waiting = "SELECT count(*) FROM pg_stat_activity
+                       WHERE datname = current_database() AND wait_event_type = 'Lock'";
+        await_rows(&db, waiting, &["1"]).await;
+        request.execute("TABLE orders").await.unwrap();
+        request.commit().await.unwrap();
+    });
+
+    result.unwrap();
+    await_rows(&db, "SELECT count(note) FROM keys", &["0"]).await;
+}
