@@ -40,6 +40,7 @@ pub(super) fn page(ui: &Ui, path: &str, title: &str, is_live: bool, content: &Ma
                     }
                 }
                 main #content data-live[is_live] tabindex="-1" { (content) }
+                p #paused role="status" hidden { "Updates are paused while you select text or point at a table." }
                 p #connection role="status" hidden { "Disconnected. The data may be stale." }
             }
         }

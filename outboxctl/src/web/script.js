@@ -2,7 +2,10 @@
 
 const content = document.getElementById("content");
 const connection = document.getElementById("connection");
+const paused = document.getElementById("paused");
 let changes;
+// The newest content that the page does not show yet.
+let pending;
 
 function listen() {
   if (document.hidden) {
@@ -12,8 +15,22 @@ function listen() {
     changes = new EventSource(location.href);
     changes.onopen = () => (connection.hidden = true);
     changes.onerror = () => (connection.hidden = false);
-    changes.onmessage = ({ data }) => show(JSON.parse(data));
+    changes.onmessage = ({ data }) => {
+      pending = JSON.parse(data);
+      showPending();
+    };
   }
+}
+
+// `update` matches rows by their position, so each new event moves every id down by a row. You would
+// then copy or open another event than you meant to. So an update waits while you might do either.
+function showPending() {
+  if (pending === undefined) return;
+  const isInUse = !getSelection().isCollapsed || content.querySelector("table:hover a") !== null;
+  paused.hidden = !isInUse;
+  if (isInUse) return;
+  show(pending);
+  pending = undefined;
 }
 
 function show(html) {
@@ -22,7 +39,7 @@ function show(html) {
   update(content, fresh);
 }
 
-// Changes only what differs, so that focus, selection and open details stay.
+// Changes only what differs, so that focus and open details stay.
 function update(old, fresh) {
   if (old.isEqualNode(fresh)) return;
   if (old.nodeName !== fresh.nodeName || old.id !== fresh.id) return old.replaceWith(fresh);
@@ -48,6 +65,7 @@ function update(old, fresh) {
 if ("live" in content.dataset) {
   document.addEventListener("visibilitychange", listen);
   listen();
+  setInterval(showPending, 200);
 }
 
 // Remembers the operator's name in this tab.

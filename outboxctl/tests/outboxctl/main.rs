@@ -17,3 +17,4 @@ mod ui_backlog;
 mod ui_changes;
 mod ui_escaping;
 mod ui_flow;
+mod ui_live;

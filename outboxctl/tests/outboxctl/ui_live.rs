@@ -1,0 +1,49 @@
+//! The live updates of the web UI, in a real browser.
+
+use test_support::browser::Browser;
+use test_support::eventually;
+use test_support::outboxctl::published_outbox;
+use test_support::things::WAIT_TIMEOUT;
+use test_support::ui_server::UiServer;
+use uuid::Uuid;
+
+#[tokio::test]
+#[ignore = "needs Chromium"]
+async fn a_new_event_changes_neither_a_selected_id_nor_a_link_under_the_pointer() {
+    let browser = Browser::start().await;
+    let (outbox, ctl) = published_outbox(1).await;
+    let ui = UiServer::start(&ctl, &[]).await;
+    browser.open(ui.url("/events")).await;
+    let first_link = "return document.querySelector('td a').href";
+    let select = "getSelection().selectAllChildren(document.querySelector('td a'))";
+
+    for is_selected in [true, false] {
+        if is_selected {
+            browser.run_script(select).await;
+        } else {
+            browser.click_on("th").await;
+        }
+        let link = browser.run_script(first_link).await;
+
+        let event = outbox.append(Uuid::now_v7(), 1).await;
+        let has_arrived = format!("return pending?.includes('{event}')");
+        eventually(
+            WAIT_TIMEOUT,
+            "the browser holds the event back",
+            async || {
+                assert_eq!(browser.run_script(first_link).await, link);
+                let has_arrived = browser.run_script(&has_arrived).await == true;
+                has_arrived.then_some(()).ok_or("not yet")
+            },
+        )
+        .await;
+        browser.shows("Updates are paused").await;
+        assert_eq!(browser.run_script(first_link).await, link);
+
+        // This click ends the selection, and moves the pointer away.
+        browser.click_on("h1").await;
+        browser.finds(&format!("td a[href*='{event}']")).await;
+        browser.finds("#paused[hidden]").await;
+    }
+    browser.close().await;
+}
