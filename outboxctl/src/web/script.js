@@ -14,7 +14,14 @@ function listen() {
   } else if (!changes) {
     changes = new EventSource(location.href);
     changes.onopen = () => (connection.hidden = true);
-    changes.onerror = () => (connection.hidden = false);
+    changes.onerror = () => {
+      connection.hidden = false;
+      // A browser reconnects by itself, but gives up after a response such as a proxy's 502.
+      if (changes.readyState === EventSource.CLOSED) {
+        changes = undefined;
+        setTimeout(listen, 3000);
+      }
+    };
     changes.onmessage = ({ data }) => {
       pending = JSON.parse(data);
       showPending();

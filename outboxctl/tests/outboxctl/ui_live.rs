@@ -1,10 +1,14 @@
 //! The live updates of the web UI, in a real browser.
 
+use axum::Router;
+use axum::http::StatusCode;
 use test_support::browser::Browser;
-use test_support::eventually;
 use test_support::outboxctl::published_outbox;
 use test_support::things::WAIT_TIMEOUT;
 use test_support::ui_server::UiServer;
+use test_support::{FakeServer, Proxy, eventually};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 #[tokio::test]
@@ -45,5 +49,36 @@ async fn a_new_event_changes_neither_a_selected_id_nor_a_link_under_the_pointer(
         browser.finds(&format!("td a[href*='{event}']")).await;
         browser.finds("#paused[hidden]").await;
     }
+    browser.close().await;
+}
+
+#[tokio::test]
+#[ignore = "needs Chromium"]
+async fn a_page_reconnects_after_a_proxy_has_responded_with_502() {
+    let browser = Browser::start().await;
+    let (outbox, ctl) = published_outbox(1).await;
+    let ui = UiServer::start(&ctl, &[]).await;
+    let direct = reqwest::Url::parse(&ui.url("/events")).unwrap();
+    let (url, proxy) = Proxy::of(direct.as_str()).await.unwrap();
+    browser.open(url).await;
+    let has_refused = CancellationToken::new();
+    let refusal = has_refused.clone();
+    let refuse = axum::routing::get(async move || {
+        refusal.cancel();
+        StatusCode::BAD_GATEWAY
+    });
+    let router = Router::new().route("/events", refuse);
+    let bad_gateway = FakeServer::start(|listener| axum::serve(listener, router)).unwrap();
+
+    proxy.redirect(bad_gateway.address().port());
+    timeout(WAIT_TIMEOUT, has_refused.cancelled())
+        .await
+        .unwrap();
+    browser.shows("Disconnected").await;
+    proxy.redirect(direct.port().unwrap());
+
+    let event = outbox.append(Uuid::now_v7(), 1).await;
+    browser.finds(&format!("td a[href*='{event}']")).await;
+    browser.finds("#connection[hidden]").await;
     browser.close().await;
 }
