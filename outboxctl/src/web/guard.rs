@@ -3,16 +3,17 @@
 use std::net::IpAddr;
 
 use axum::extract::{Request, State};
+use axum::http::StatusCode;
 use axum::http::header::{
     AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, HOST, HeaderMap, HeaderName,
-    HeaderValue, ORIGIN, REFERRER_POLICY, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
+    HeaderValue, REFERRER_POLICY, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
 };
 use axum::http::uri::Authority;
-use axum::http::{StatusCode, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use subtle::ConstantTimeEq;
+use tower_http::csrf::{CsrfLayer, ProtectionError};
 
 const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                        form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
@@ -31,17 +32,10 @@ pub(super) struct Access {
 }
 
 pub(super) async fn guard(State(access): State<Access>, request: Request, next: Next) -> Response {
-    let refuse = |status, reason: &'static str| (status, reason).into_response();
-    let Some(host) =
-        host(request.headers()).filter(|host| is_allowed_host(host, access.host_name.as_deref()))
-    else {
-        return refuse(
-            StatusCode::MISDIRECTED_REQUEST,
-            "unknown host name: set UI_NAME",
-        );
-    };
-    if !request.method().is_safe() && !is_same_origin(&host, request.headers()) {
-        return refuse(StatusCode::FORBIDDEN, "the request comes from another site");
+    let own_name = access.host_name.as_deref();
+    if !host(request.headers()).is_some_and(|host| is_allowed_host(&host, own_name)) {
+        let reason = "unknown host name: set UI_NAME";
+        return (StatusCode::MISDIRECTED_REQUEST, reason).into_response();
     }
     if access
         .token
@@ -110,16 +104,12 @@ fn is_allowed_host(host: &Authority, own_name: Option<&str>) -> bool {
     name == "localhost" || name.parse::<IpAddr>().is_ok() || Some(name) == own_name
 }
 
-/// Browsers send the origin with every request that may change something; programs send none.
-fn is_same_origin(host: &Authority, headers: &HeaderMap) -> bool {
-    let Some(origin) = headers.get(ORIGIN) else {
-        return true;
-    };
-    let origin: Option<Uri> = origin.to_str().ok().and_then(|origin| origin.parse().ok());
-    origin
-        .and_then(|origin| origin.into_parts().authority)
-        .as_ref()
-        == Some(host)
+/// Refuses a form that a page of another site or port submits. A browser would send the operator's
+/// login with such a form.
+pub(super) fn same_origin_only() -> CsrfLayer<fn(ProtectionError) -> Response> {
+    CsrfLayer::new().with_rejection_response(|_| {
+        (StatusCode::FORBIDDEN, "the request comes from another site").into_response()
+    })
 }
 
 #[cfg(test)]
@@ -145,23 +135,6 @@ mod tests {
             !["attacker.example:8000", "localhost.attacker.example"]
                 .into_iter()
                 .any(is_allowed_host)
-        );
-    }
-
-    #[test]
-    fn a_form_of_another_site_or_port_is_refused() {
-        let host = "127.0.0.1:8000".parse().unwrap();
-        let from = |origin: &str| {
-            is_same_origin(
-                &host,
-                &[(ORIGIN, origin.parse().unwrap())].into_iter().collect(),
-            )
-        };
-        assert!(from("http://127.0.0.1:8000"));
-        assert!(
-            !["http://127.0.0.1:8080", "https://attacker.example", "null"]
-                .into_iter()
-                .any(from)
         );
     }
 }

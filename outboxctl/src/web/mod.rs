@@ -188,6 +188,7 @@ impl Ui {
                 "/icon.svg",
                 get(|| file("image/svg+xml", include_str!("icon.svg"))),
             )
+            .layer(guard::same_origin_only())
             .layer(from_fn_with_state(self.access.clone(), guard::guard))
             .with_state(self)
     }

@@ -204,3 +204,17 @@ async fn reading_needs_the_token_and_failed_logins_are_logged() {
     let changes = changes.header("accept", "text/event-stream").send().await;
     assert_eq!(changes.unwrap().headers()["x-accel-buffering"], "no");
 }
+
+#[tokio::test]
+async fn a_form_of_another_site_or_port_is_refused() {
+    let (_outbox, ctl) = failed_event().await;
+    let ui = UiServer::start(&ctl, &WITH_CHANGES).await;
+    let post_from = |origin: &str| {
+        let form = ui.confirm("service=things&repair=requeue", 1);
+        UiServer::status(form.bearer_auth(TOKEN).header("origin", origin))
+    };
+    for origin in ["http://127.0.0.1:1", "https://attacker.example", "null"] {
+        assert_eq!(post_from(origin).await, StatusCode::FORBIDDEN, "{origin}");
+    }
+    assert_eq!(post_from(&ui.url("")).await, StatusCode::OK);
+}
