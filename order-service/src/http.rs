@@ -51,7 +51,13 @@ pub fn routes(state: &AppState) -> OpenApiRouter {
 /// placed. A key that came with another order is refused with 422. Without a key, each request
 /// places a new order, so the same request sent twice places two orders, and both are charged.
 #[utoipa::path(
-    post, path = "/orders", request_body = OrderBody,
+    post, path = "/orders",
+    // Without an example of the whole body, Postman invents values that the service refuses.
+    request_body(content = OrderBody, example = json!({
+        "customer_id": "0197a5c0-0000-7000-8000-000000000009",
+        "total": {"amount": 12500, "currency": "EUR"},
+        "payment_method": "pm_card_visa",
+    })),
     params(("idempotency-key" = Option<String>, Header, nullable = false, max_length = 255, pattern = "^[!-~]+$")),
     responses((status = CREATED, body = Order, description = "The order.", headers(
         ("location" = String, description = "The path of the order."),

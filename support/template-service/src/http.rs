@@ -59,12 +59,17 @@ fn is_reference(text: &str, _context: &()) -> garde::Result {
 
 /// Create one parcel. The client chooses its id, so that it can repeat a request without a
 /// response.
-#[utoipa::path(put, path = "/parcels/{id}", params(("id" = Uuid, Path)), request_body = NewParcel, responses(
-    (status = CREATED, description = "The parcel is new."),
-    (status = NO_CONTENT, description = "The parcel exists with this reference. Nothing changed."),
-    (status = NOT_FOUND, description = "The id is no UUID."),
-    (status = CONFLICT, description = "The id or the reference belongs to another parcel."),
-))]
+#[utoipa::path(
+    put, path = "/parcels/{id}", params(("id" = Uuid, Path)),
+    // Without an example of the whole body, Postman invents values that the service may refuse.
+    request_body(content = NewParcel, example = json!({"reference": "A-1042"})),
+    responses(
+        (status = CREATED, description = "The parcel is new."),
+        (status = NO_CONTENT, description = "The parcel exists with this reference. Nothing changed."),
+        (status = NOT_FOUND, description = "The id is no UUID."),
+        (status = CONFLICT, description = "The id or the reference belongs to another parcel."),
+    ),
+)]
 async fn create(
     State(AppState {
         db, outbox, tasks, ..

@@ -1,11 +1,14 @@
 //! The OpenAPI documents.
 
 use e2e_tests::Pair;
+use reqwest::Method;
 use serde_json::json;
 use test_support::browser::Browser;
 use test_support::contracts::assert_api;
-use test_support::http_client;
+use test_support::{Nats, Service, http_client, new_database};
+use uuid::Uuid;
 
+use crate::support::WAIT_TIMEOUT;
 use crate::support::http::{send, start_without_broker};
 use crate::support::orders::paid;
 
@@ -44,4 +47,26 @@ async fn the_document_warns_of_a_repeated_request_without_a_key() {
     let document = send(http_client().get(service.url("/openapi.json"))).await;
     let description = document.json()["paths"]["/orders"]["post"]["description"].to_string();
     assert!(description.contains("places two orders"), "{description}");
+}
+
+#[tokio::test]
+async fn a_service_accepts_the_example_of_its_body() {
+    for (name, method, path) in [
+        ("order-service", Method::POST, "/orders"),
+        ("template-service", Method::PUT, "/parcels/{id}"),
+    ] {
+        let nats = Nats::start().await.unwrap();
+        let database = new_database("example").await.unwrap();
+        let settings = [("DATABASE_URL", &*database), ("NATS_URL", nats.url())];
+        let service = Service::start(name, &settings).await.unwrap();
+        service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+        let document = send(http_client().get(service.url("/openapi.json"))).await;
+        let operation = &document.json()["paths"][path][method.as_str().to_lowercase()];
+        let example = &operation["requestBody"]["content"]["application/json"]["example"];
+
+        let url = service.url(&path.replace("{id}", &Uuid::now_v7().to_string()));
+        let response = send(http_client().request(method, url).json(example)).await;
+
+        assert_eq!(response.status, 201, "{name}: {}", response.body);
+    }
 }
