@@ -73,12 +73,15 @@ pub async fn resolve(
         InboxTable::Parked if resolution == Resolution::Retry => MAKE_PARKED_DUE,
         InboxTable::Parked => DELETE_PARKED,
     };
-    let command = format!(
-        "{inbox_table} {}",
-        crate::nats::stream::enum_name(resolution)
-    );
+    // `operator_actions` stores this name, and the audit's SQL looks for it, so it must never change.
+    let command = match (inbox_table, resolution) {
+        (InboxTable::DeadLetters, Resolution::Retry) => "dead-letters retry",
+        (InboxTable::DeadLetters, Resolution::Discard) => "dead-letters discard",
+        (InboxTable::Parked, Resolution::Retry) => "parked retry",
+        (InboxTable::Parked, Resolution::Discard) => "parked discard",
+    };
     let mut result = Resolved {
-        command,
+        command: command.to_owned(),
         unknown: filter.selection.missing(&ids),
         ..Resolved::default()
     };
