@@ -543,7 +543,10 @@ fn words(event: &str) -> Vec<String> {
 fn plural(word: &str) -> String {
     match word.strip_suffix('y') {
         Some(stem) if !stem.ends_with(['a', 'e', 'o', 'u']) => format!("{stem}ies"),
-        _ if word.ends_with("ss") || word.ends_with('x') || word.ends_with("ch") => {
+        _ if ["ss", "sh", "ch", "x"]
+            .iter()
+            .any(|end| word.ends_with(end)) =>
+        {
             format!("{word}es")
         }
         _ if word.ends_with('s') => word.to_owned(),
@@ -594,5 +597,26 @@ fn consumed_event(event: &str) -> anyhow::Result<(String, String)> {
     match event.split_once('/') {
         Some((stream, event)) => Ok((stream_name(stream)?, event_type(event)?)),
         None => bail!("expected STREAM/EVENT, such as rooms/RoomBooked"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_table_and_a_stream_get_the_english_plural() {
+        assert_eq!(
+            ["dish", "batch", "box", "address", "delivery", "key", "room"].map(plural),
+            [
+                "dishes",
+                "batches",
+                "boxes",
+                "addresses",
+                "deliveries",
+                "keys",
+                "rooms"
+            ]
+        );
     }
 }
