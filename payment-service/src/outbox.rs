@@ -3,7 +3,7 @@
 //! A payment has at most two events, and its `version` is the sequence of the latest. Event 1 is
 //! `PaymentCaptured` or `PaymentDeclined`, and event 2 is `PaymentRefunded`.
 
-use outbox_core::{EventContext, Transaction};
+use outbox_core::{BoxError, EventContext, Transaction};
 
 use crate::events::{PaymentCaptured, PaymentDeclined, PaymentRefunded};
 use crate::payment::{Payment, Status, public_reason};
@@ -15,7 +15,7 @@ pub fn append_since(
     cause: &EventContext,
     payment: &Payment,
     old_version: i64,
-) -> Result<(), outbox_core::Error> {
+) -> Result<(), BoxError> {
     // The library normally derives an event's id from the message that is being handled. But both
     // `OrderCreated` and a timeout can capture a payment, and after a restore either may repeat
     // what the other has done. The repeated event must get the same id, so the id is derived from
@@ -25,8 +25,10 @@ pub fn append_since(
     let order_id = payment.order_id;
     for version in old_version + 1..=payment.version {
         let amount = payment.amount.clone();
-        match (version, payment.status) {
-            (1, Status::Declined) => {
+        let is_first_event = version == 1;
+        // Every status is named, so that a new one cannot announce a capture or a refund by accident.
+        match (payment.status, is_first_event) {
+            (Status::Declined, true) => {
                 let reason = public_reason(payment.reason.as_deref().unwrap_or_default());
                 let declined = PaymentDeclined {
                     payment_id,
@@ -36,7 +38,7 @@ pub fn append_since(
                 };
                 tx.append(payment_id, version, &declined)?
             }
-            (1, _) => {
+            (Status::Captured | Status::RefundPending | Status::Refunded, true) => {
                 let captured = PaymentCaptured {
                     payment_id,
                     order_id,
@@ -44,13 +46,18 @@ pub fn append_since(
                 };
                 tx.append(payment_id, version, &captured)?
             }
-            _ => {
+            (Status::Refunded, false) => {
                 let refunded = PaymentRefunded {
                     payment_id,
                     order_id,
                     amount,
                 };
                 tx.append(payment_id, version, &refunded)?
+            }
+            (Status::Pending, true | false)
+            | (Status::Declined | Status::Captured | Status::RefundPending, false) => {
+                let status = payment.status;
+                return Err(format!("a payment that is {status:?} has no event {version}").into());
             }
         };
     }
@@ -68,7 +75,7 @@ pub async fn keep_published_outcome(
     tx: &mut Transaction,
     cause: &EventContext,
     payment: &mut Payment,
-) -> Result<(), outbox_core::Error> {
+) -> Result<(), BoxError> {
     let id = payment.id;
     let old_version = payment.version;
     if payment.version == 0 {
