@@ -13,7 +13,7 @@ use std::io::{Write, stderr, stdout};
 use std::process::ExitCode;
 
 use outbox_core::telemetry::error_chain;
-use outbox_core::{EventContext, Outbox, with_db_timeout};
+use outbox_core::{EventContext, Outbox, Transaction, with_db_timeout};
 use service_kit::config::ServiceConfig;
 use service_kit::{ConnectionSettings, StartError};
 use sqlx::postgres::PgPoolOptions;
@@ -21,6 +21,7 @@ use sqlx::{Connection, PgConnection};
 use uuid::Uuid;
 
 use crate::SERVICE;
+use crate::events::PaymentCaptured;
 
 #[derive(Debug, clap::Args)]
 pub struct Options {
@@ -46,6 +47,12 @@ pub enum WriteOffError {
          {order_id} --yes`, and repeat the write-off when payment-service has received the cancellation"
     )]
     MayPayOrder { order_id: Uuid },
+    #[error(
+        "this payment was published as captured before the database lost it, so nothing was changed. \
+         Return no money, because the charge has paid for its order. The payment comes back when the \
+         gateway that took the money answers. If its event is a dead letter, retry that event"
+    )]
+    PublishedAsCaptured,
     #[error(transparent)]
     Outbox(#[from] outbox_core::Error),
     #[error("a request to the database failed")]
@@ -90,7 +97,7 @@ async fn commit_write_off(
 }
 
 /// Writes the payment off in `tx`, unless this is a dry run.
-pub async fn write_off(tx: &mut PgConnection, options: &Options) -> Result<Summary, WriteOffError> {
+pub async fn write_off(tx: &mut Transaction, options: &Options) -> Result<Summary, WriteOffError> {
     let id = options.payment_id;
     // An attempt may be replacing the intent with its payment right now, so the intent comes first.
     // In the other order, we could find no payment yet, the attempt could commit, and we would then
@@ -98,6 +105,11 @@ pub async fn write_off(tx: &mut PgConnection, options: &Options) -> Result<Summa
     // payment, or the attempt waits for us and then sees the write-off.
     let intent = lock_intent(tx, id).await?;
     let payment = lock_payment(tx, id).await?;
+    // After a restore, a paid order has only an intent until the gateway has answered a look-up. A
+    // write-off could not decline that order any more, so the order would stay paid without money.
+    if payment.is_none() && tx.find_event::<PaymentCaptured>(id, 1).await?.is_some() {
+        return Err(WriteOffError::PublishedAsCaptured);
+    }
     let record = payment.or(intent).ok_or(WriteOffError::NotFound)?;
 
     // We ask only now that we have the locks, because the attempt may have paid the order.
@@ -105,7 +117,7 @@ pub async fn write_off(tx: &mut PgConnection, options: &Options) -> Result<Summa
         r#"SELECT problem AS "problem!" FROM outboxctl_problems() WHERE payment_id = $1"#,
         id,
     )
-    .fetch_optional(&mut *tx)
+    .fetch_optional(&mut **tx)
     .await?;
     let outcome = match problem {
         None if record.is_written_off => Outcome::AlreadyWrittenOff,
@@ -253,7 +265,7 @@ impl fmt::Display for Summary {
 
 #[cfg(test)]
 mod tests {
-    use outbox_core::{ExternalHandler, Received, Transaction};
+    use outbox_core::{ExternalHandler, Received};
     use sqlx::PgPool;
     use test_support::{await_rows, things::run};
 
@@ -386,6 +398,27 @@ mod tests {
         let is_refused = matches!(result, Err(WriteOffError::NotReported));
         assert!(is_refused, "{result:?}");
         await_rows(&attempt.db, PAYMENTS, &["declined,f"]).await;
+    }
+
+    #[tokio::test]
+    async fn a_write_off_refuses_the_intent_of_a_payment_that_was_published_as_captured() {
+        let mut attempt = Attempt::start().await;
+        attempt.handle().await.unwrap().commit().await.unwrap();
+        // As after a restore: the outbox has the event back, and an attempt has left a new intent.
+        run(&attempt.db, "DELETE FROM payments").await;
+        attempt.output = attempt.handler.call(&attempt.event).await.unwrap();
+        let unanswered = "UPDATE charge_intents SET created_at = now() - interval '2 hours'";
+        run(&attempt.db, unanswered).await;
+
+        let result = attempt.write_off().await;
+
+        let is_refused = matches!(result, Err(WriteOffError::PublishedAsCaptured));
+        assert!(is_refused, "{result:?}");
+        let recovered =
+            "INSERT INTO recovered_events (event_id) SELECT event_id FROM outbox_events";
+        run(&attempt.db, recovered).await;
+        attempt.handle().await.unwrap().commit().await.unwrap();
+        await_rows(&attempt.db, PAYMENTS, &["captured,f"]).await;
     }
 
     #[tokio::test]
