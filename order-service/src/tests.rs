@@ -3,21 +3,21 @@
 use std::time::Duration;
 
 use axum::response::IntoResponse;
-use outbox_core::testing::{TestInbox, envelope};
+use outbox_core::testing::{TestInbox, appended, envelope};
 use outbox_core::{BoxError, DomainEvent, Envelope, EventContext, Outbox, Outcome, Repairer};
 use service_kit::http::Caller;
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{AssertSqlSafe, PgPool};
 use strum::VariantArray;
-// This is an internal of test-support, which any release may change.
-use test_support::catalog::Contract;
 use test_support::contracts::assert_handlers;
+// These are internals of test-support, which any release may change.
+use test_support::{catalog::Contract, rows::columns_without_a_value};
 use time::OffsetDateTime;
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
 use crate::commands::{Placed, Request, cancel_order, place_order};
-use crate::events::{Money, OrderCancelled, OrderCreated};
+use crate::events::{Money, OrderCancelled, OrderCreated, PaymentMethod};
 use crate::group_commit::GroupCommit;
 use crate::handler::{self, PaymentCaptured, PaymentEventHandler};
 use crate::order::Status::{self, Cancelled, Declined, Paid, Pending, Refunded};
@@ -193,6 +193,82 @@ async fn the_repairer_knows_every_event_of_the_contract() {
         let order = store::find(&db, order_id).await.unwrap().unwrap();
         assert_eq!(order.version, sequence, "the version after {name}");
     }
+}
+
+/// Returns all columns of the order as JSON, except for the two that come from the clock.
+async fn stored_row(db: &PgPool, id: Uuid) -> String {
+    let row =
+        "SELECT (to_jsonb(orders) - 'created_at' - 'updated_at')::text FROM orders WHERE id = $1";
+    sqlx::query_scalar(row)
+        .bind(id)
+        .fetch_one(db)
+        .await
+        .unwrap()
+}
+
+/// Three statements insert an order, and the compiler does not notice if one of them leaves out a
+/// column that is nullable or has a default.
+#[tokio::test]
+async fn a_request_a_group_and_the_repairer_store_the_same_row() {
+    /// The columns that no new order has, such as a tracking number, in alphabetical order.
+    const SET_BY_A_LATER_CHANGE: &[&str] = &[];
+    // Give every field a value here, and not the default of its column.
+    let order = NewOrder {
+        customer_id: Uuid::now_v7(),
+        total: Money {
+            amount: 12500,
+            currency: "USD".into(),
+        },
+        payment_method: Some(PaymentMethod("pm_card_visa".into())),
+    };
+    let complete = Request {
+        order,
+        ..request(1, None)
+    };
+    let id = complete.id;
+    let (plain_db, group_db, restored_db) = tokio::join!(database(), database(), database());
+
+    place_order(&Outbox::new(plain_db.clone()), &complete)
+        .await
+        .unwrap();
+    assert_eq!(
+        columns_without_a_value(&plain_db, "orders").await,
+        SET_BY_A_LATER_CHANGE,
+        "either this test gives a column no value, or `insert` in src/store.rs does not store it. \
+         If only a later change sets the column, list it in SET_BY_A_LATER_CHANGE"
+    );
+    let expected = stored_row(&plain_db, id).await;
+
+    let group = GroupCommit::new(Outbox::new(group_db.clone()));
+    tokio::try_join!(
+        group.place_order(complete),
+        group.place_order(request(1, None))
+    )
+    .unwrap();
+    // If the group's statement had failed, the plain statement would have stored each order.
+    let transactions = "SELECT count(DISTINCT xmin::text) FROM orders";
+    let transactions: i64 = sqlx::query_scalar(transactions)
+        .fetch_one(&group_db)
+        .await
+        .unwrap();
+    assert_eq!(
+        transactions, 1,
+        "`insert_batch` in src/group_commit.rs has failed"
+    );
+    assert_eq!(
+        stored_row(&group_db, id).await,
+        expected,
+        "`insert_batch` in src/group_commit.rs stores another row than a request"
+    );
+
+    let created = appended::<OrderCreated>(&plain_db, id).await.unwrap();
+    let event = envelope(id, 1, &created[0]).unwrap();
+    repair(&restored_db, &event).await.unwrap();
+    assert_eq!(
+        stored_row(&restored_db, id).await,
+        expected,
+        "either OrderCreated lacks a value, or `insert` in src/repair.rs does not store it"
+    );
 }
 
 #[tokio::test]

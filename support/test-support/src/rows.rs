@@ -1,6 +1,6 @@
-//! Rows of the outbox, counted and inserted in bulk.
+//! Rows for tests: counted, inspected, and inserted in bulk.
 
-use sqlx::{AssertSqlSafe, PgConnection};
+use sqlx::{AssertSqlSafe, PgConnection, PgPool};
 use uuid::Uuid;
 
 pub use crate::things::{count, run};
@@ -58,4 +58,32 @@ pub async fn insert_processed(db: &mut PgConnection, count: i64, age: &str) {
         .execute(db)
         .await
         .unwrap();
+}
+
+/// Returns the columns of `table` in which every row has NULL or the column's default. A test that
+/// compares such rows would not notice a statement that leaves one of those columns out.
+pub async fn columns_without_a_value(db: &PgPool, table: &str) -> Vec<String> {
+    let columns = "
+        SELECT quote_ident(attname),
+               format('(%s)::%s', coalesce(pg_get_expr(adbin, adrelid), 'NULL'), format_type(atttypid, atttypmod))
+        FROM pg_attribute LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum)
+        WHERE attrelid = $1::regclass AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
+        ORDER BY attname";
+    let columns: Vec<(String, String)> = sqlx::query_as(columns)
+        .bind(table)
+        .fetch_all(db)
+        .await
+        .unwrap();
+    let mut without_a_value = Vec::new();
+    for (column, default) in columns {
+        let values = format!("SELECT count(nullif({column}::text, {default}::text)) FROM {table}");
+        let values: i64 = sqlx::query_scalar(AssertSqlSafe(values))
+            .fetch_one(db)
+            .await
+            .unwrap();
+        if values == 0 {
+            without_a_value.push(column);
+        }
+    }
+    without_a_value
 }
