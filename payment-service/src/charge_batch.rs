@@ -184,7 +184,7 @@ fn column<'a, Item, T>(items: &'a [Item], field: impl Fn(&'a Item) -> T) -> Vec<
 mod tests {
     use futures::future::join_all;
     use outbox_core::Outcome;
-    use test_support::{await_rows, things::run};
+    use test_support::{await_rows, rows::columns_without_a_value, things::run};
 
     use super::*;
     use crate::tests::{begin, database, inbox, order_created, sandbox_settlement};
@@ -199,6 +199,8 @@ mod tests {
         /// A call has created each charge at the gateway, and has stored the charge's id.
         Prepare,
         WriteOff,
+        /// The last call has got no answer, and the deadline has passed.
+        Expire,
         /// Commits the results of the last call in one transaction.
         Store,
     }
@@ -220,7 +222,7 @@ mod tests {
         "declined,expired,f,f",
     ];
 
-    const CASES: [Case; 6] = {
+    const CASES: [Case; 7] = {
         use Step::*;
         [
             Case {
@@ -254,6 +256,11 @@ mod tests {
                 steps: &[Call, WriteOff, Store, Call, Store],
                 payments: ["declined,expired,f,t"; 3],
             },
+            Case {
+                name: "a gateway that does not answer until the deadline",
+                steps: &[Call, Expire, Store],
+                payments: ["declined,expired,f,f"; 3],
+            },
         ]
     };
 
@@ -276,9 +283,10 @@ mod tests {
     /// Returns the rows of the tables that a charge writes. The two forms run at different times, so
     /// a time of the database's clock is shown only as present or absent.
     async fn rows(db: &PgPool) -> Vec<String> {
-        let query = r"
+        let query = "
             SELECT (
-                SELECT jsonb_object_agg(key, CASE WHEN key LIKE '%\_at' AND key <> 'ordered_at'
+                SELECT jsonb_object_agg(key, CASE WHEN key IN ('created_at', 'updated_at', 'requested_at', 'checked_at', 'abandoned_at',
+                                                               'closed_at', 'written_off_at', 'refund_requested_at')
                                                   THEN to_jsonb(value <> 'null') ELSE value END)
                 FROM jsonb_each(columns)
             )::text
@@ -290,6 +298,12 @@ mod tests {
             ORDER BY 1";
         sqlx::query_scalar(query).fetch_all(db).await.unwrap()
     }
+
+    const KEEP_COMPARED_ROWS: &str = "
+        CREATE TABLE IF NOT EXISTS compared_intents (LIKE charge_intents INCLUDING DEFAULTS);
+        CREATE TABLE IF NOT EXISTS compared_payments (LIKE payments INCLUDING DEFAULTS);
+        INSERT INTO compared_intents TABLE charge_intents;
+        INSERT INTO compared_payments TABLE payments";
 
     /// Takes the events through the steps of `case`, and returns the results and the rows after
     /// each step.
@@ -332,6 +346,11 @@ mod tests {
                         tx.commit().await.unwrap();
                     }
                 }
+                Step::Expire => {
+                    for (_, report) in outputs.iter_mut().flatten() {
+                        *report = Report::Expired("timeout".to_owned());
+                    }
+                }
                 Step::Store => {
                     let batch: Vec<_> = std::iter::zip(events, &outputs).collect();
                     let mut tx = begin(db).await;
@@ -345,6 +364,7 @@ mod tests {
                 }
             }
             log.extend(rows(db).await);
+            run(db, KEEP_COMPARED_ROWS).await;
         }
         await_rows(db, PAYMENTS, &case.payments).await;
         await_rows(db, "SELECT count(*) FROM charge_intents", &["0"]).await;
@@ -384,6 +404,18 @@ mod tests {
             // Otherwise the plain statements could have done all the work, as they do after an error.
             let shared = "SELECT DISTINCT table_name FROM inserts WHERE has_arrays ORDER BY 1";
             await_rows(&batched_db, shared, &["charge_intents", "payments"]).await;
+        }
+
+        for (table, set_by_an_update) in [
+            ("compared_intents", vec!["rejected_at"]),
+            ("compared_payments", vec![]),
+        ] {
+            assert_eq!(
+                columns_without_a_value(&plain_db, table).await,
+                set_by_an_update,
+                "{table}: either `three_orders` gives a column no value, or neither handler stores it. \
+                 If only an UPDATE sets the column, list it above, in alphabetical order"
+            );
         }
     }
 
