@@ -68,6 +68,10 @@ pub(super) struct Processor {
     commits: Batcher<CalledEvent, Step, HandlerError>,
     aggregate_batches: AggregateBatches,
     epochs: Arc<EpochCache>,
+    /// Limits how many events of this subscription hold a connection or queue for one. All
+    /// subscriptions share that queue. Without this limit, the rebuild of a projection would keep 500
+    /// events in it, and each event of another subscription would wait behind them all.
+    turns: Bulkhead,
     /// When a first attempt last failed after it had held its connection for `LOCK_TIMEOUT` or
     /// longer. The events that were waiting for a connection then get [`SHORT_LOCK_TIMEOUT`]. Any
     /// error counts, because a handler may turn a lock timeout into an error of its own.
@@ -106,6 +110,7 @@ impl Processor {
                 commit_batch(Arc::clone(&writer), batch, LOCK_TIMEOUT)
             }),
             aggregate_batches: AggregateBatches::new(Arc::clone(&committer), stopped.clone()),
+            turns: committer.outbox.single_event_connections.of_same_size(),
             subscription,
             config,
             lines,
@@ -349,6 +354,7 @@ impl Processor {
     ) -> Result<Step, HandlerError> {
         let is_retry = called.in_flight.is_retry();
         let queued_at = Instant::now();
+        let _turn = self.turns.acquire(is_retry).await;
         let _permit = self.connections().acquire(is_retry).await;
         // A retry keeps its whole timeout, because retries cannot take all the connections.
         if !is_retry && *lock(&self.last_slow_failure) > Some(queued_at) {

@@ -14,6 +14,8 @@ use tokio::sync::Semaphore;
 pub(crate) struct Bulkhead {
     all: Arc<Semaphore>,
     retries: Arc<Semaphore>,
+    total_limit: usize,
+    retry_limit: usize,
 }
 
 impl Bulkhead {
@@ -25,7 +27,14 @@ impl Bulkhead {
         Self {
             all: semaphore(total),
             retries: semaphore(retries),
+            total_limit: total,
+            retry_limit: retries,
         }
+    }
+
+    /// Returns a bulkhead with the same limits, which shares no permits with this one.
+    pub fn of_same_size(&self) -> Self {
+        Self::new(self.total_limit, self.retry_limit)
     }
 
     /// Waits until the work may start. The work counts towards the limit until you drop the

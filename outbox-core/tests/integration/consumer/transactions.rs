@@ -10,7 +10,10 @@ use outbox_core::consumer::Consumer;
 use outbox_core::nats::WireMessage;
 use outbox_core::testing::{appended, envelope};
 use outbox_core::timeouts::{self, Dispatcher};
-use outbox_core::{DomainEvent, Handler, HandlerError, Handlers, Outbox, Received, Transaction};
+use outbox_core::{
+    DomainEvent, Handler, HandlerError, Handlers, Outbox, Received, StreamSpec, Subscription,
+    Transaction,
+};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use sqlx::{AssertSqlSafe, Executor, PgPool};
@@ -79,6 +82,7 @@ fn event(key: impl ToString, sequence: i64, data: impl DomainEvent + Serialize) 
 
 struct Application {
     db: PgPool,
+    outbox: Outbox,
     consumer: Consumer,
 }
 
@@ -91,8 +95,13 @@ impl Application {
         run(&db, schema).await;
         let outbox = Outbox::new(db.clone()).with_connection_limit(4);
         let config = ConsumerConfig::default();
-        let consumer = Consumer::new(outbox, subscription, handlers(transactions), config).unwrap();
-        Self { db, consumer }
+        let consumer =
+            Consumer::new(outbox.clone(), subscription, handlers(transactions), config).unwrap();
+        Self {
+            db,
+            outbox,
+            consumer,
+        }
     }
 
     /// Delivers the events with the numbers from 1 to [`BURST`] at once.
@@ -217,7 +226,7 @@ async fn an_event_does_not_inherit_the_user_of_its_predecessor(transactions: Tra
 test_with_both_choices!(a_timeout_does_not_inherit_the_user_of_another_timeout);
 async fn a_timeout_does_not_inherit_the_user_of_another_timeout(transactions: Transactions) {
     let application = Application::new(transactions, NOTES_WITH_AUTHOR).await;
-    let outbox = Outbox::new(application.db.clone());
+    let outbox = application.outbox.clone();
     let mut tx = outbox.begin(&context()).await.unwrap();
     for number in 1..=BURST {
         let note = note_with_author_if_even(number);
@@ -332,6 +341,48 @@ async fn few_of_300_events_wait_long_for_a_locked_row(transactions: Transactions
     // A later event has not waited behind the others, so it gets the whole timeout again.
     application.consumer.deliver(&[locked(320)]).await.unwrap();
     assert_eq!(application.count(long_waits).await, in_burst + 1);
+}
+
+/// Events that keep three connections busy for more than six seconds.
+fn slow_backlog() -> Vec<WireMessage> {
+    let slow = |number| event(number, 1, Sql("SELECT pg_sleep(0.1)".to_owned()));
+    (1..=BURST).map(slow).collect()
+}
+
+const BACKLOG_HAS_STARTED: &str = "SELECT count(*) > 3 FROM processed_events";
+
+#[tokio::test]
+async fn an_event_does_not_wait_for_the_backlog_of_another_subscription() {
+    let application = Application::new(Own, NOTES_WITH_AUTHOR).await;
+    let stream = StreamSpec {
+        name: "OTHER".into(),
+        subject_prefix: "things".into(),
+        source: "/test".into(),
+    };
+    let subscription = Subscription::new(stream, "other");
+    let outbox = application.outbox.clone();
+    let other = Consumer::new(
+        outbox,
+        subscription,
+        handlers(Own),
+        ConsumerConfig::default(),
+    )
+    .unwrap();
+    let backlog = slow_backlog();
+    let one_event = async {
+        await_rows(&application.db, BACKLOG_HAS_STARTED, &["t"]).await;
+        other
+            .deliver(&[event("live", 1, note_with_author(1))])
+            .await
+    };
+
+    tokio::select! {
+        _ = application.consumer.deliver(&backlog) => panic!("the whole backlog went first"),
+        outcomes = one_event => assert_eq!(outcomes.unwrap(), [Applied]),
+    }
+
+    let applied = application.count(TRANSACTIONS).await;
+    assert!(applied < BURST - 10, "{applied} events went first");
 }
 
 /// Asserts that a handler which appends an event fails with `error` after the statements `habit`,
