@@ -356,6 +356,15 @@ impl Processor {
         let queued_at = Instant::now();
         let _turn = self.turns.acquire(is_retry).await;
         let _permit = self.connections().acquire(is_retry).await;
+        // At a shutdown, hundreds of events may be queued here, which could take longer than the grace
+        // period. Only an event with an external call has a result to save. The others start again,
+        // so that `handle` sees the shutdown, and leaves them to another instance.
+        if self.stopped.is_cancelled()
+            && let Some((route, _)) = &called.effect
+            && !route.is_external
+        {
+            return Ok(Step::Attempt);
+        }
         // A retry keeps its whole timeout, because retries cannot take all the connections.
         if !is_retry && *lock(&self.last_slow_failure) > Some(queued_at) {
             lock_timeout = SHORT_LOCK_TIMEOUT;

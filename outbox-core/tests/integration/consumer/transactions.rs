@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use outbox_core::Outcome::{Applied, Parked};
 use outbox_core::config::ConsumerConfig;
-use outbox_core::consumer::Consumer;
+use outbox_core::consumer::{Consumer, ConsumerError};
 use outbox_core::nats::WireMessage;
 use outbox_core::testing::{appended, envelope};
 use outbox_core::timeouts::{self, Dispatcher};
@@ -17,8 +17,9 @@ use outbox_core::{
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use sqlx::{AssertSqlSafe, Executor, PgPool};
-use test_support::things::{ThingHappened, WAIT_TIMEOUT, context, run};
-use test_support::{await_rows, eventually};
+use test_support::things::{ThingHappened, WAIT_TIMEOUT, broker, context, run};
+use test_support::{Nats, await_rows, eventually};
+use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::support::Transactions::{self, Own, Shared};
@@ -383,6 +384,32 @@ async fn an_event_does_not_wait_for_the_backlog_of_another_subscription() {
 
     let applied = application.count(TRANSACTIONS).await;
     assert!(applied < BURST - 10, "{applied} events went first");
+}
+
+#[tokio::test]
+async fn a_shutdown_releases_the_events_that_wait_for_a_connection() {
+    let application = Application::new(Own, NOTES_WITH_AUTHOR).await;
+    let consumer = &application.consumer;
+    let broker = broker(Nats::shared().await.unwrap(), "test-service").await;
+    let shutdown = CancellationToken::new();
+    let backlog = slow_backlog();
+
+    let (result, (), ()) = tokio::join!(
+        consumer.deliver(&backlog),
+        consumer.clone().run(broker, shutdown.clone()),
+        async {
+            await_rows(&application.db, BACKLOG_HAS_STARTED, &["t"]).await;
+            shutdown.cancel();
+        }
+    );
+
+    assert!(matches!(result, Err(ConsumerError::Stopped)), "{result:?}");
+    await_rows(
+        &application.db,
+        "SELECT count(*) FROM parked_events",
+        &["0"],
+    )
+    .await;
 }
 
 /// Asserts that a handler which appends an event fails with `error` after the statements `habit`,
