@@ -127,7 +127,8 @@ pub trait Handler<E: Sync>: Send + Sync + 'static {
     /// second run makes the same change as the first.
     ///
     /// Each of your statements waits at most 250 ms for a lock. After that the statement fails, and
-    /// the event is retried.
+    /// the event is retried. If another event's failure has already held this event up, the limit is
+    /// 20 ms, so that a locked row cannot stall a whole queue of events.
     ///
     /// # Errors
     /// The variant of `HandlerError` that you return decides whether the event is retried.
