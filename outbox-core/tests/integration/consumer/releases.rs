@@ -108,12 +108,6 @@ async fn expire_new_release(inbox: &Inbox) {
 #[ignore = "long drill"]
 async fn timeouts_that_only_the_new_release_knows_all_run() {
     let inbox = Inbox::new().await;
-    let mut instances = Vec::new();
-    for handlers in [inbox.handlers(), inbox.handlers(), new_handlers(&inbox)] {
-        instances.push(Running::start(
-            inbox.runtime(|_| ()).await.with_timeouts(handlers),
-        ));
-    }
     let mut tx = outbox_core::Outbox::new(inbox.db.clone())
         .begin(&context())
         .await
@@ -127,10 +121,17 @@ async fn timeouts_that_only_the_new_release_knows_all_run() {
             .unwrap();
     }
     tx.commit().await.unwrap();
+    // The instances start only now, because an idle one would find the timeouts up to ten seconds late.
+    let mut instances = Vec::new();
+    for handlers in [inbox.handlers(), inbox.handlers(), new_handlers(&inbox)] {
+        instances.push(Running::start(
+            inbox.runtime(|_| ()).await.with_timeouts(handlers),
+        ));
+    }
     // One deadline for all of them would test the speed of the machine.
     for count in (1_000..=5_000).step_by(1_000) {
-        let progress = format!("SELECT count(*) >= {count} FROM effects");
-        await_rows(&inbox.db, &progress, &["t"]).await;
+        let progress = format!("SELECT least(count(*), {count}) FROM effects");
+        await_rows(&inbox.db, &progress, &[&count.to_string()]).await;
     }
     join_all(instances.into_iter().map(Running::stop)).await;
     await_rows(
