@@ -24,6 +24,7 @@ use crate::event::WireMessage;
 use crate::outbox::barrier::Writer;
 use crate::outbox::{Error, Transaction};
 use crate::recovery::incidents::{self, IncidentKind, LostRange};
+use crate::util::bulkhead::Bulkhead;
 
 /// How long the transaction that stores a dead letter waits for the row of the aggregate. The
 /// timeout is long because giving up is expensive: the message would be delivered again, and a call
@@ -34,6 +35,9 @@ pub struct Parking {
     pub committer: Arc<Committer>,
     pub subscription: Subscription,
     pub lines: WaitingLines,
+    /// The subscription's turns at the connections. Parking waits for a turn just as a commit does.
+    /// Otherwise a healthy event behind 300 failing ones would also wait until all 300 are parked.
+    pub turns: Bulkhead,
     pub stopped: CancellationToken,
 }
 
@@ -53,9 +57,14 @@ impl Parking {
             return Ok(Step::Attempt);
         }
         let connections = &self.committer.outbox.single_event_connections;
-        let _permit = self
+        let is_retry = in_flight.is_retry();
+        let acquire = async {
+            let turn = self.turns.acquire(is_retry).await;
+            (turn, connections.acquire(is_retry).await)
+        };
+        let _permits = self
             .stopped
-            .run_until_cancelled(connections.acquire(in_flight.is_retry()))
+            .run_until_cancelled(acquire)
             .await
             .ok_or(ConsumerError::Stopped)?;
         // Another instance may have claimed the event by now. Parking the event again would end that

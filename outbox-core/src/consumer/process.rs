@@ -95,6 +95,7 @@ impl Processor {
         });
         counters::start_at_zero(&committer);
         let lines = WaitingLines::default();
+        let turns = committer.outbox.single_event_connections.of_same_size();
         let stopped = CancellationToken::new();
         let reader = Arc::clone(&committer);
         let writer = Arc::clone(&committer);
@@ -103,6 +104,7 @@ impl Processor {
                 committer: Arc::clone(&committer),
                 subscription: subscription.clone(),
                 lines: lines.clone(),
+                turns: turns.clone(),
                 stopped: stopped.clone(),
             },
             lookups: Batcher::spawn(move |events| look_up_batch(Arc::clone(&reader), events)),
@@ -110,7 +112,7 @@ impl Processor {
                 commit_batch(Arc::clone(&writer), batch, LOCK_TIMEOUT)
             }),
             aggregate_batches: AggregateBatches::new(Arc::clone(&committer), stopped.clone()),
-            turns: committer.outbox.single_event_connections.of_same_size(),
+            turns,
             subscription,
             config,
             lines,

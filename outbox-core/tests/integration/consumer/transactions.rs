@@ -316,7 +316,10 @@ async fn events_without_a_handler_share_transactions_only_with_each_other() {
 // speed. It counts in a sequence, which a rollback does not undo.
 test_with_both_choices!(few_of_300_events_wait_long_for_a_locked_row);
 async fn few_of_300_events_wait_long_for_a_locked_row(transactions: Transactions) {
-    let schema = "CREATE TABLE stock AS SELECT 1 AS count; CREATE SEQUENCE long_waits";
+    let schema = "
+        CREATE TABLE stock AS SELECT 1 AS count;
+        CREATE SEQUENCE long_waits;
+        CREATE SEQUENCE parked_first MINVALUE 0";
     let application = Application::new(transactions, schema).await;
     let mut holder = application.db.begin().await.unwrap();
     holder
@@ -325,6 +328,7 @@ async fn few_of_300_events_wait_long_for_a_locked_row(transactions: Transactions
         .unwrap();
     let needs_row = "
         SELECT nextval('long_waits') WHERE current_setting('lock_timeout') <> '20ms';
+        SELECT setval('parked_first', count(*)) FROM parked_events;
         SELECT FROM stock FOR UPDATE";
     let locked = |number| event(number, 1, Sql(needs_row.to_owned()));
     let healthy = |number| event(number, 1, Sql("SELECT".to_owned()));
@@ -338,6 +342,10 @@ async fn few_of_300_events_wait_long_for_a_locked_row(transactions: Transactions
     let in_burst = application.count(long_waits).await;
     // The events come from up to three lookups, and each group may take all three connections once.
     assert!(in_burst <= 9, "{in_burst} events have waited long");
+    // The last event waits for the attempts of the others, but not until all of those are parked.
+    let parked_first = "SELECT last_value FROM parked_first";
+    let parked_first = application.count(parked_first).await;
+    assert!(parked_first < 270, "{parked_first} were parked first");
 
     // A later event has not waited behind the others, so it gets the whole timeout again.
     application.consumer.deliver(&[locked(320)]).await.unwrap();
