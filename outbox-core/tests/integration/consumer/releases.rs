@@ -14,7 +14,7 @@ use test_support::await_rows;
 use test_support::things::{TestOutbox, context, drain, run};
 use uuid::Uuid;
 
-use crate::support::{Inbox, Running};
+use crate::support::{Inbox, Running, Transactions};
 
 /// A type that only the new release handles.
 #[derive(Serialize, Deserialize)]
@@ -107,7 +107,9 @@ async fn expire_new_release(inbox: &Inbox) {
 #[tokio::test]
 #[ignore = "long drill"]
 async fn timeouts_that_only_the_new_release_knows_all_run() {
-    let inbox = Inbox::new().await;
+    // The drill is about which release takes a timeout. With 5,000 transactions on the test's one
+    // thread, it would mostly measure how much of a core that thread gets.
+    let inbox = Inbox::new().await.with(Transactions::Shared);
     let mut tx = outbox_core::Outbox::new(inbox.db.clone())
         .begin(&context())
         .await
