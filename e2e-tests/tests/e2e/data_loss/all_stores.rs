@@ -1,6 +1,8 @@
 //! Both databases and the broker are restored, each to a different time.
 
-use super::{Drill, Services, restore, save};
+use test_support::await_rows;
+
+use super::{Drill, Services, await_reported, restore, save};
 
 /// The broker's backup is the oldest. order-service's is the newest and has every order, so all
 /// data is recoverable.
@@ -54,4 +56,51 @@ async fn databases_and_then_the_broker_are_restored_one_after_the_other() {
     orders.extend(drill.place(5).await);
     drill.pair.nats.restore_store(&store).await.unwrap();
     drill.assert_recovered(&orders).await;
+}
+
+/// No copy of `PaymentCaptured` is left, and the gateway shows only a refunded charge. So
+/// payment-service gives the same sequence to `PaymentDeclined`, as docs/limits.md describes.
+#[tokio::test]
+#[ignore = "long drill"]
+async fn a_refunded_payment_that_its_database_and_the_broker_both_lose_is_reported() {
+    let drill = Drill::start().await;
+    let store = drill.pair.nats.save_store().await.unwrap();
+    let payments = save(&drill.pair.payments_url).await;
+    let orders = drill.place_paid(3).await;
+    for order in &orders {
+        drill.pair.cancel(*order).await;
+    }
+    drill.await_statuses(&orders, "refunded").await;
+    drill.await_all_published().await;
+
+    let restore_both = async {
+        drill.pair.nats.restore_store(&store).await?;
+        restore(&payments).await
+    };
+    drill.run_restore(Services::Stopped, restore_both).await;
+
+    let dead_letters = "SELECT count(*) FROM dead_letters WHERE subject LIKE '%.PaymentDeclined'";
+    await_rows(&drill.pair.orders_db, dead_letters, &["3"]).await;
+    let [orders_ctl, _] = drill.operators();
+    await_reported(&orders_ctl, "event_conflict").await;
+    let outcomes = "SELECT status, reason, count(*) FROM payments GROUP BY 1, 2";
+    await_rows(&drill.pair.payments_db, outcomes, &["declined,refunded,3"]).await;
+    drill.await_statuses(&orders, "refunded").await;
+    let checker = drill.pair.checker().await;
+    let findings = checker.check_gateway(&drill.gateway).await.unwrap();
+    assert!(findings.is_empty(), "{findings:#?}");
+
+    let query = sqlx::query_scalar("SELECT event_id::text FROM dead_letters");
+    let ids: Vec<String> = query.fetch_all(&drill.pair.orders_db).await.unwrap();
+    for id in &ids {
+        orders_ctl
+            .json(&["dead-letters", "discard", id, "--yes"])
+            .await;
+    }
+    orders_ctl
+        .json(&["incidents", "resolve", "event_conflict", "--yes"])
+        .await;
+    await_rows(&drill.pair.orders_db, dead_letters, &["0"]).await;
+    let audit = orders_ctl.run(&["audit"]).await;
+    assert!(audit.out.contains("effect without event: 6"), "{audit:?}");
 }
