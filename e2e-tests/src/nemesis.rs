@@ -81,6 +81,10 @@ struct Stack {
     to_postgres: Proxy,
     /// Every fault holds this for reading, and a failover for writing.
     postgres: RwLock<Postgres>,
+    /// Held from a backup until its restore, so that the database and the broker never lose the same
+    /// event. The checker demands a full repair, which needs one of the two copies. The drills in
+    /// `data_loss::all_stores` take both.
+    restore_turn: tokio::sync::Mutex<()>,
     store: Mutex<Option<StoreBackup>>,
     /// The last backup of payment-service's database.
     saved: tokio::sync::Mutex<Option<DatabaseBackup>>,
@@ -151,6 +155,7 @@ impl Stack {
             payments_url,
             to_postgres,
             postgres: RwLock::new(postgres),
+            restore_turn: tokio::sync::Mutex::default(),
             store: Mutex::default(),
             saved: tokio::sync::Mutex::default(),
             progress: Mutex::default(),
@@ -264,6 +269,15 @@ impl Stack {
             announce();
             return self.fail_over(&mut postgres, clients, plan.lasts).await;
         }
+        let is_restore = matches!(
+            plan.fault,
+            Fault::DatabaseRestore | Fault::Server(_, Outage::Restore)
+        );
+        let _turn = if is_restore {
+            Some(self.restore_turn.lock().await)
+        } else {
+            None
+        };
         let postgres = self.postgres.read().await;
         announce();
         // On a cluster, an outage hits one server, which the seed chooses through the fault's time.
@@ -271,10 +285,7 @@ impl Stack {
         let node = &nodes[plan.at.as_millis() as usize % nodes.len()];
         self.inject(&plan.fault, &postgres, node).await?;
         sleep(plan.lasts).await;
-        if matches!(
-            plan.fault,
-            Fault::DatabaseRestore | Fault::Server(_, Outage::Restore)
-        ) {
+        if is_restore {
             self.progress().has_lost_data = true;
         }
         self.heal(&plan.fault, &postgres, node)
