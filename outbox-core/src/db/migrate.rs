@@ -218,7 +218,10 @@ async fn first_pending<'a>(
 
 /// Returns true if the table exists in which sqlx records `migrations`.
 async fn has_table(connection: &mut PgConnection, migrations: &Migrator) -> sqlx::Result<bool> {
-    sqlx::query_scalar("SELECT to_regclass($1) IS NOT NULL")
+    // `to_regclass` alone answers from the session's cache, which still says "missing" if another
+    // process has created the table while we waited for `LOCK`. We would then run the first
+    // migration again. Reading `pg_class` makes PostgreSQL bring that cache up to date.
+    sqlx::query_scalar("SELECT EXISTS (SELECT FROM pg_class WHERE oid = to_regclass($1))")
         .bind(&*migrations.table_name)
         .fetch_one(connection)
         .await

@@ -1,7 +1,9 @@
 //! An application's migrations, on a database that is in use.
 
-use outbox_core::db::run_migrations;
+use futures::future::try_join_all;
+use outbox_core::db::{check_migrations, run_migrations};
 use sqlx::migrate::{Migration, MigrationType, Migrator};
+use sqlx::postgres::PgPoolOptions;
 use sqlx::{Executor, SqlSafeStr};
 use test_support::things::{WAIT_TIMEOUT, database, run};
 use test_support::{Postgres, await_rows};
@@ -12,6 +14,9 @@ fn migrator(sql: &'static str) -> Migrator {
     let migration = Migration::new(1, "note".into(), MigrationType::Simple, sql, false);
     Migrator::with_migrations(vec![migration])
 }
+
+const WAITING_SESSIONS: &str = "
+    SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
 
 /// With these costs, the table's autovacuum takes many minutes, like that of a large table.
 const SLOW_TO_VACUUM: &str = "
@@ -49,13 +54,38 @@ async fn a_migration_that_deadlocks_with_a_request_tries_again() {
     let migrator = migrator("ALTER TABLE orders ADD note text; ALTER TABLE keys ADD note text");
 
     let (result, ()) = tokio::join!(run_migrations(&db, &migrator), async {
-        let waiting = "SELECT count(*) FROM pg_stat_activity
-                       WHERE datname = current_database() AND wait_event_type = 'Lock'";
-        await_rows(&db, waiting, &["1"]).await;
+        await_rows(&db, WAITING_SESSIONS, &["1"]).await;
         request.execute("TABLE orders").await.unwrap();
         request.commit().await.unwrap();
     });
 
     result.unwrap();
     await_rows(&db, "SELECT count(note) FROM keys", &["0"]).await;
+}
+
+#[tokio::test]
+async fn processes_that_start_at_once_run_the_first_migration_once() {
+    let db = database(Postgres::shared().await.unwrap()).await;
+    let migrator = migrator("CREATE TABLE orders ()");
+    // Holding the migrations' lock lines the processes up.
+    let mut holder = db.begin().await.unwrap();
+    let lock = "SELECT pg_advisory_xact_lock(hashtext('outbox-core migrations'))";
+    holder.execute(lock).await.unwrap();
+    let processes = (0..3).map(async |_| {
+        // As in a service, the session that migrates has seen before that no migration has run.
+        let session = PgPoolOptions::new()
+            .max_connections(1)
+            .connect_lazy_with(db.connect_options().as_ref().clone());
+        check_migrations(&session, &migrator).await?;
+        run_migrations(&session, &migrator).await
+    });
+
+    let (result, ()) = tokio::join!(try_join_all(processes), async {
+        let several_wait = format!("SELECT ({WAITING_SESSIONS}) > 1");
+        await_rows(&db, &several_wait, &["t"]).await;
+        holder.commit().await.unwrap();
+    });
+
+    result.unwrap();
+    await_rows(&db, "SELECT version FROM _sqlx_migrations", &["1"]).await;
 }
