@@ -97,7 +97,8 @@ pub fn migrations() -> Migrator {
 ///
 /// # Errors
 /// [`SetupError::Unsupported`] if an applied migration has changed, or if one is marked
-/// `no-transaction` and `db` leads to a pooler.
+/// `no-transaction` and `db` leads to a pooler. You also get that error if such a migration fails,
+/// because somebody must remove what it has left behind before it may run again.
 pub async fn run_migrations(db: &PgPool, migrations: &Migrator) -> Result<(), SetupError> {
     let run_all = async {
         // The pool does not get this connection back, because a migration may have changed its
@@ -133,19 +134,7 @@ async fn run_next(connection: &mut PgConnection, all: &Migrator) -> Result<bool,
 
     if next.no_tx {
         tx.rollback().await?;
-        if !is_direct(&mut *connection).await? {
-            return Err(SetupError::Unsupported(format!(
-                "the migration {} runs outside a transaction, which needs a direct connection and not a pooler",
-                name(next)
-            )));
-        }
-        sqlx::raw_sql(AssertSqlSafe(set_all("SET")))
-            .execute(&mut *connection)
-            .await?;
-        let mut migrator = Migrator::with_migrations(vec![next.clone()]);
-        migrator.dangerous_set_table_name(all.table_name.clone());
-        migrator.set_ignore_missing(true);
-        migrator.run_direct(None, connection, false).await?;
+        run_without_transaction(connection, all, next).await?;
         return Ok(true);
     }
     // sqlx's migrator would try to create its table before each migration, and the application's log
@@ -156,6 +145,64 @@ async fn run_next(connection: &mut PgConnection, all: &Migrator) -> Result<bool,
     tx.apply(&all.table_name, next).await?;
     tx.commit().await?;
     Ok(true)
+}
+
+/// Runs a migration that is marked `no-transaction`, unless another process runs it first.
+///
+/// Nothing rolls such a migration back, so we must neither cancel nor repeat it:
+///
+/// 1. `CREATE UNIQUE INDEX CONCURRENTLY IF NOT EXISTS` waits for a request's open transaction.
+/// 2. A lock timeout cancels the statement, which leaves an invalid index behind.
+/// 3. A retry finds that the index exists, and succeeds. The table goes on accepting duplicates.
+async fn run_without_transaction(
+    connection: &mut PgConnection,
+    all: &Migrator,
+    migration: &Migration,
+) -> Result<(), SetupError> {
+    if !is_direct(&mut *connection).await? {
+        return Err(SetupError::Unsupported(format!(
+            "the migration {} runs outside a transaction, which needs a direct connection and not a pooler",
+            name(migration)
+        )));
+    }
+    // A statement with `CONCURRENTLY` holds up no reads or writes while it waits.
+    sqlx::raw_sql(AssertSqlSafe(set_all("SET") + "SET lock_timeout = 0"))
+        .execute(&mut *connection)
+        .await?;
+    // We poll, because the build of an index waits for all older statements. If one of those were
+    // waiting for the builder's lock, as sqlx's migrator does, the two would deadlock.
+    while !try_lock_session(connection).await? {
+        tracing::info!(
+            migration = name(migration),
+            "a migration waits for another process"
+        );
+        sleep(RETRY_DELAY).await;
+    }
+
+    let mut migrator = Migrator::with_migrations(vec![migration.clone()]);
+    migrator.dangerous_set_table_name(all.table_name.clone());
+    migrator.set_ignore_missing(true);
+    migrator.set_locking(false);
+    // Neither `run_migrations` nor a starting service tries again after `Unsupported`.
+    migrator.run_direct(None, connection, false).await.map_err(|error| {
+        SetupError::Unsupported(format!(
+            "the migration {} has failed outside a transaction, so remove what it has left behind, such as an invalid \
+             index, before you migrate again: {}",
+            name(migration),
+            error_chain(&error)
+        ))
+    })
+}
+
+/// Takes the lock for migrations without a transaction, until the connection closes. Returns false
+/// if another process has that lock.
+///
+/// The lock differs from [`LOCK`], so that an instance of the previous release can still start while
+/// an index takes minutes to build.
+async fn try_lock_session(connection: &mut PgConnection) -> sqlx::Result<bool> {
+    sqlx::query_scalar("SELECT pg_try_advisory_lock(hashtext('outbox-core no-transaction'))")
+        .fetch_one(connection)
+        .await
 }
 
 fn set_all(command: &str) -> String {

@@ -1,6 +1,7 @@
 //! An application's migrations, on a database that is in use.
 
 use futures::future::try_join_all;
+use outbox_core::SetupError;
 use outbox_core::db::{check_migrations, run_migrations};
 use sqlx::migrate::{Migration, MigrationType, Migrator};
 use sqlx::postgres::PgPoolOptions;
@@ -10,8 +11,9 @@ use test_support::{Postgres, await_rows};
 use tokio::time::timeout;
 
 fn migrator(sql: &'static str) -> Migrator {
+    let no_tx = sql.starts_with("-- no-transaction");
     let sql = sql.into_sql_str();
-    let migration = Migration::new(1, "note".into(), MigrationType::Simple, sql, false);
+    let migration = Migration::new(1, "note".into(), MigrationType::Simple, sql, no_tx);
     Migrator::with_migrations(vec![migration])
 }
 
@@ -88,4 +90,55 @@ async fn processes_that_start_at_once_run_the_first_migration_once() {
 
     result.unwrap();
     await_rows(&db, "SELECT version FROM _sqlx_migrations", &["1"]).await;
+}
+
+const BUILD_INDEX: &str = "-- no-transaction
+    CREATE UNIQUE INDEX CONCURRENTLY IF NOT EXISTS orders_id ON orders (id)";
+
+const INDEX_IS_VALID: &str = "SELECT indisvalid FROM pg_index WHERE indrelid = 'orders'::regclass";
+
+#[tokio::test]
+async fn three_processes_build_a_valid_index_beside_a_long_transaction() {
+    let db = database(Postgres::shared().await.unwrap()).await;
+    run(&db, "CREATE TABLE orders (id int)").await;
+    let mut request = db.begin().await.unwrap();
+    request
+        .execute("INSERT INTO orders VALUES (1)")
+        .await
+        .unwrap();
+    let migrator = migrator(BUILD_INDEX);
+    let processes = (0..3).map(|_| run_migrations(&db, &migrator));
+
+    let (result, ()) = tokio::join!(try_join_all(processes), async {
+        // Three seconds are twice the lock timeout of other migrations.
+        let has_waited_long = format!(
+            "{WAITING_SESSIONS} AND query LIKE '-- no-transaction%' AND now() - query_start > '3s'"
+        );
+        await_rows(&db, &has_waited_long, &["1"]).await;
+        let previous_release = timeout(WAIT_TIMEOUT, outbox_core::migrate(&db)).await;
+        previous_release
+            .expect("a release without the index can start")
+            .unwrap();
+        request.commit().await.unwrap();
+    });
+
+    result.unwrap();
+    await_rows(&db, INDEX_IS_VALID, &["t"]).await;
+}
+
+#[tokio::test]
+async fn a_migration_without_a_transaction_is_not_repeated_after_a_deadlock() {
+    let db = database(Postgres::shared().await.unwrap()).await;
+    run(&db, "CREATE SEQUENCE runs").await;
+    let migrator = migrator(
+        "-- no-transaction
+         DO $$ BEGIN IF nextval('runs') = 1 THEN RAISE deadlock_detected; END IF; END $$",
+    );
+
+    let error = run_migrations(&db, &migrator).await.unwrap_err();
+
+    assert!(matches!(error, SetupError::Unsupported(_)), "{error:?}");
+    assert!(error.to_string().contains("deadlock_detected"), "{error}");
+    await_rows(&db, "SELECT last_value FROM runs", &["1"]).await;
+    await_rows(&db, "SELECT version FROM _sqlx_migrations", &[]).await;
 }
