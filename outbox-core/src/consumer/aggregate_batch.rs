@@ -156,6 +156,7 @@ impl AggregateBatches {
             consumer,
             handlers,
             wake_parked_loop,
+            ..
         } = &*self.committer;
         let mut tx = outbox
             .begin_as(Writer::Handler {

@@ -20,6 +20,7 @@ use crate::handler::HandlerError;
 use crate::outbox::barrier::Writer;
 use crate::outbox::{Outbox, Transaction};
 use crate::recovery::guard::RestoreGuard;
+use crate::util::bulkhead::Bulkhead;
 use crate::util::wakeup::Wakeup;
 
 /// How long a handler's statement waits for a lock. While the handler waits, other events wait too,
@@ -42,9 +43,31 @@ pub struct Committer {
     pub handlers: Handlers,
     /// Notified when this instance has made a parked event due, or has scheduled one.
     pub wake_parked_loop: Wakeup,
+    /// Limits how many events of this subscription hold a connection or queue for one. All
+    /// subscriptions share that queue. Without this limit, the rebuild of a projection would keep 500
+    /// events in it, and each event of another subscription would wait behind them all.
+    turns: Bulkhead,
 }
 
 impl Committer {
+    pub fn new(outbox: Outbox, consumer: String, handlers: Handlers) -> Self {
+        Self {
+            turns: outbox.single_event_connections.of_same_size(),
+            outbox,
+            consumer,
+            handlers,
+            wake_parked_loop: Wakeup::default(),
+        }
+    }
+
+    /// Waits until an event may have a transaction of its own. The event takes a turn of its
+    /// subscription and then a connection, and keeps both until you drop the returned value.
+    pub async fn wait_for_connection(&self, is_retry: bool) -> impl Send {
+        let turn = self.turns.acquire(is_retry).await;
+        let connection = self.outbox.single_event_connections.acquire(is_retry).await;
+        (connection, turn)
+    }
+
     /// Applies `batch` in one transaction, and returns the next step of each event, in the order of
     /// `batch`. `lock_timeout` limits how long the handlers' statements wait for a lock.
     ///

@@ -24,7 +24,6 @@ use crate::event::WireMessage;
 use crate::outbox::barrier::Writer;
 use crate::outbox::{Error, Transaction};
 use crate::recovery::incidents::{self, IncidentKind, LostRange};
-use crate::util::bulkhead::Bulkhead;
 
 /// How long the transaction that stores a dead letter waits for the row of the aggregate. The
 /// timeout is long because giving up is expensive: the message would be delivered again, and a call
@@ -35,9 +34,6 @@ pub struct Parking {
     pub committer: Arc<Committer>,
     pub subscription: Subscription,
     pub lines: WaitingLines,
-    /// The subscription's turns at the connections. Parking waits for a turn just as a commit does.
-    /// Otherwise a healthy event behind 300 failing ones would also wait until all 300 are parked.
-    pub turns: Bulkhead,
     pub stopped: CancellationToken,
 }
 
@@ -56,15 +52,11 @@ impl Parking {
         if in_flight.batch_outcome.get().is_some() {
             return Ok(Step::Attempt);
         }
-        let connections = &self.committer.outbox.single_event_connections;
-        let is_retry = in_flight.is_retry();
-        let acquire = async {
-            let turn = self.turns.acquire(is_retry).await;
-            (turn, connections.acquire(is_retry).await)
-        };
-        let _permits = self
+        // Parking waits for its turn just as a commit does. Otherwise a healthy event behind 300
+        // failing ones would also wait until all 300 are parked.
+        let _permit = self
             .stopped
-            .run_until_cancelled(acquire)
+            .run_until_cancelled(self.committer.wait_for_connection(in_flight.is_retry()))
             .await
             .ok_or(ConsumerError::Stopped)?;
         // Another instance may have claimed the event by now. Parking the event again would end that

@@ -42,7 +42,6 @@ use crate::outbox::Outbox;
 use crate::outbox::admission::Admission;
 use crate::telemetry::health::error_chain;
 use crate::telemetry::metric;
-use crate::util::bulkhead::Bulkhead;
 use crate::util::sync::lock;
 use crate::util::wakeup::Wakeup;
 
@@ -68,10 +67,6 @@ pub(super) struct Processor {
     commits: Batcher<CalledEvent, Step, HandlerError>,
     aggregate_batches: AggregateBatches,
     epochs: Arc<EpochCache>,
-    /// Limits how many events of this subscription hold a connection or queue for one. All
-    /// subscriptions share that queue. Without this limit, the rebuild of a projection would keep 500
-    /// events in it, and each event of another subscription would wait behind them all.
-    turns: Bulkhead,
     /// When a first attempt last failed after it had held its connection for `LOCK_TIMEOUT` or
     /// longer. The events that were waiting for a connection then get [`SHORT_LOCK_TIMEOUT`]. Any
     /// error counts, because a handler may turn a lock timeout into an error of its own.
@@ -87,15 +82,13 @@ impl Processor {
     ) -> Self {
         let policy = FailurePolicy::new(&config, outbox.health.clone(), subscription.component());
         let epochs = Arc::new(EpochCache::new(outbox.db.clone()));
-        let committer = Arc::new(Committer {
+        let committer = Arc::new(Committer::new(
             outbox,
-            consumer: subscription.durable.clone(),
+            subscription.durable.clone(),
             handlers,
-            wake_parked_loop: Wakeup::default(),
-        });
+        ));
         counters::start_at_zero(&committer);
         let lines = WaitingLines::default();
-        let turns = committer.outbox.single_event_connections.of_same_size();
         let stopped = CancellationToken::new();
         let reader = Arc::clone(&committer);
         let writer = Arc::clone(&committer);
@@ -104,7 +97,6 @@ impl Processor {
                 committer: Arc::clone(&committer),
                 subscription: subscription.clone(),
                 lines: lines.clone(),
-                turns: turns.clone(),
                 stopped: stopped.clone(),
             },
             lookups: Batcher::spawn(move |events| look_up_batch(Arc::clone(&reader), events)),
@@ -112,7 +104,6 @@ impl Processor {
                 commit_batch(Arc::clone(&writer), batch, LOCK_TIMEOUT)
             }),
             aggregate_batches: AggregateBatches::new(Arc::clone(&committer), stopped.clone()),
-            turns,
             subscription,
             config,
             lines,
@@ -232,9 +223,10 @@ impl Processor {
             error = error_chain(&error),
             "an inbox lookup failed; repeating it for each event"
         );
+        let connections = &self.outbox().single_event_connections;
         let _permit = self
             .stopped
-            .run_until_cancelled(self.connections().acquire(in_flight.is_retry()))
+            .run_until_cancelled(connections.acquire(in_flight.is_retry()))
             .await
             .ok_or(ConsumerError::Stopped)?;
         let alone = || with_db_timeout(inbox::load_one(self.db(), self.consumer(), event));
@@ -356,8 +348,7 @@ impl Processor {
     ) -> Result<Step, HandlerError> {
         let is_retry = called.in_flight.is_retry();
         let queued_at = Instant::now();
-        let _turn = self.turns.acquire(is_retry).await;
-        let _permit = self.connections().acquire(is_retry).await;
+        let _permit = self.committer.wait_for_connection(is_retry).await;
         // At a shutdown, hundreds of events may be queued here, which could take longer than the grace
         // period. Only an event with an external call has a result to save. The others start again,
         // so that `handle` sees the shutdown, and leaves them to another instance.
@@ -422,11 +413,6 @@ impl Processor {
 
     fn outbox(&self) -> &Outbox {
         &self.committer.outbox
-    }
-
-    /// Limits the connections that events use for statements of their own, outside the batchers.
-    fn connections(&self) -> &Bulkhead {
-        &self.outbox().single_event_connections
     }
 
     /// Reports `result` as the health of one part of the subscription, such as its inbox.
