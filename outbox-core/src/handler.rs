@@ -130,6 +130,10 @@ pub trait Handler<E: Sync>: Send + Sync + 'static {
     /// the event is retried. If another event's failure has already held this event up, the limit is
     /// 20 ms, so that a locked row cannot stall a whole queue of events.
     ///
+    /// PostgreSQL cancels a statement after 30 s, or after your own `statement_timeout` if that is
+    /// shorter, and the whole transaction must end within 35 s. After either limit the event is
+    /// retried, so a handler that always takes longer never takes effect.
+    ///
     /// # Errors
     /// The variant of `HandlerError` that you return decides whether the event is retried.
     fn handle(

@@ -43,12 +43,35 @@ pub(crate) use self::timestamp::Timestamp;
 /// set, so a live server would have answered by now, if only with an error.
 const DB_TIMEOUT: Duration = Duration::from_secs(35);
 
+/// How long one statement of a handler or a repairer may run. The limit is below [`DB_TIMEOUT`], so
+/// that PostgreSQL ends a statement that hangs before we give up on it.
+pub(crate) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns SQL that lowers `statement_timeout` to `limit` for the rest of the transaction. A shorter
+/// timeout of the application stays.
+///
+/// We need this wherever we give up on the application's SQL, because dropping a future does not
+/// stop its statement:
+///
+/// 1. A handler's statement hangs, so the consumer drops the handler's future and parks the event.
+/// 2. The statement runs on, and keeps its locks and its place in the pool.
+/// 3. After ten such events, the application's requests get no connection.
+pub(crate) fn statement_timeout_sql(limit: Duration) -> String {
+    let millis = limit.as_millis();
+    // The value 0 means that there is no timeout.
+    format!(
+        "SELECT set_config('statement_timeout', '{millis}', true)
+         WHERE current_setting('statement_timeout')::interval NOT BETWEEN '1ms' AND '{millis}ms'; "
+    )
+}
+
 /// Runs `work`, and fails with an I/O error of the kind `TimedOut` if `work` has not finished after
 /// 35 s. Put it around the database work of a background task of your own.
 ///
 /// PostgreSQL's own timeouts do not help on a half-open connection, where the network has dropped
 /// the connection without telling this process, so that no reply ever arrives. After a timeout you
-/// do not know the outcome: `work` may have committed.
+/// do not know the outcome: `work` may have committed. Its statement may also still be running, unless
+/// your pool has a `statement_timeout`.
 pub fn with_db_timeout<T, E: From<sqlx::Error>>(
     work: impl Future<Output = Result<T, E>>,
 ) -> impl Future<Output = Result<T, E>> {

@@ -19,7 +19,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 use super::Error;
-use crate::db::WriteRefusal;
+use crate::db::{STATEMENT_TIMEOUT, WriteRefusal, statement_timeout_sql};
 use crate::util::wakeup::Wakeup;
 
 /// How long a transaction waits for the reconciler before it fails.
@@ -66,7 +66,10 @@ impl Writer {
         let (settings, name) = match self {
             Self::Application => (String::new(), "application"),
             Self::NewAggregates => (String::new(), "new_aggregates"),
-            Self::Handler { lock_timeout } => (lock(lock_timeout), "handler"),
+            Self::Handler { lock_timeout } => (
+                lock(lock_timeout) + &statement_timeout_sql(STATEMENT_TIMEOUT),
+                "handler",
+            ),
             // See `begin_indexed` for the reason.
             Self::Inbox { lock_timeout } => (
                 lock(lock_timeout) + "SET LOCAL enable_seqscan = off; SET LOCAL jit = off; ",
@@ -75,6 +78,7 @@ impl Writer {
             // These timeouts keep a locked row or a frozen process from stopping the other repairs.
             Self::Repairer => (
                 lock(Duration::from_secs(1))
+                    + &statement_timeout_sql(STATEMENT_TIMEOUT)
                     + "SET LOCAL idle_in_transaction_session_timeout = '30s'; ",
                 "repairer",
             ),

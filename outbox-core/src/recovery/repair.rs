@@ -80,6 +80,8 @@ pub trait Repairer: Send + Sync + 'static {
     /// user with `SET LOCAL`, set it for every event, or event 2 is repaired with the user of event 1.
     /// A deferred trigger runs only after the last event.
     ///
+    /// A statement may take 30 s, and the whole transaction 35 s, as in a handler.
+    ///
     /// # Errors
     /// After an error, the transaction rolls back and the aggregate stays blocked. The library tries
     /// again every few seconds, logs the error once, and shows it in `/health/status`.
