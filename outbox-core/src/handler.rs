@@ -21,6 +21,9 @@ use crate::telemetry::health::error_chain;
 /// How long the default `handle_batch` lets one event take in a transaction that several events
 /// share. A slower event would hold up the others, so the batch fails, and each event gets a
 /// transaction of its own.
+///
+/// Each statement gets the same limit. Otherwise a statement that hangs would keep the aggregates of
+/// the whole batch locked, and their events could not take effect alone either.
 const SHARED_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An event as a handler receives it, with the payload decoded as `E`.
@@ -162,6 +165,7 @@ pub trait Handler<E: Sync>: Send + Sync + 'static {
         events: &[&Received<E>],
     ) -> impl Future<Output = Result<(), HandlerError>> + Send {
         async move {
+            tx.limit_statements(SHARED_TIMEOUT).await?;
             for event in events {
                 tx.with_context(&event.envelope.context);
                 let handle = async { self.handle(tx, event).await };
@@ -255,6 +259,7 @@ pub trait ExternalHandler<E: Sync>: Send + Sync + 'static {
         events: &[(&Received<E>, &Self::Output)],
     ) -> impl Future<Output = Result<(), HandlerError>> + Send {
         async move {
+            tx.limit_statements(SHARED_TIMEOUT).await?;
             for (event, output) in events {
                 tx.with_context(&event.envelope.context);
                 let handle = async { self.handle(tx, event, output).await };

@@ -15,11 +15,12 @@ pub(crate) mod states;
 use std::collections::HashSet;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use sqlx::types::Json;
-use sqlx::{Connection, PgConnection, PgPool, PgTransaction};
+use sqlx::{AssertSqlSafe, Connection, Executor, PgConnection, PgPool, PgTransaction};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -27,7 +28,7 @@ use uuid::Uuid;
 pub use self::error::Error;
 use crate::crash_point;
 use crate::db::begin::begin_with;
-use crate::db::{WriteRefusal, column, on_live_connection, with_db_timeout};
+use crate::db::{WriteRefusal, column, on_live_connection, statement_timeout_sql, with_db_timeout};
 use crate::event::{AggregateId, DomainEvent, EventContext};
 use crate::nats::wire::{check_extensions, is_event_type};
 use crate::outbox::admission::Admission;
@@ -225,6 +226,7 @@ impl Outbox {
             context: None,
             events: Vec::new(),
             has_scheduled: false,
+            statement_limit: Duration::MAX,
             wakeup: self.wakeup.clone(),
             wake_dispatcher: self.wake_dispatcher.clone(),
         })
@@ -284,6 +286,8 @@ pub struct Transaction {
     /// them all.
     pub(crate) events: Vec<NewEvent>,
     pub(crate) has_scheduled: bool,
+    /// The lowest limit that `limit_statements` has set.
+    statement_limit: Duration,
     wakeup: Wakeup,
     wake_dispatcher: Wakeup,
 }
@@ -371,6 +375,17 @@ impl Transaction {
     pub fn with_context(&mut self, context: &EventContext) -> &mut Self {
         self.context = Some(context.clone());
         self
+    }
+
+    /// Makes PostgreSQL cancel each further statement that takes longer than `limit`. An aggregate
+    /// batch asks for this with each of its events, and pays only one round trip.
+    pub(crate) async fn limit_statements(&mut self, limit: Duration) -> sqlx::Result<()> {
+        if limit < self.statement_limit {
+            let sql = AssertSqlSafe(statement_timeout_sql(limit));
+            self.inner.execute(sql).await?;
+            self.statement_limit = limit;
+        }
+        Ok(())
     }
 
     /// Inserts the appended events, commits the transaction, and wakes the relay.
