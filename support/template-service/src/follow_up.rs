@@ -97,13 +97,19 @@ impl ExternalHandler<FollowUpDue> for FollowUpHandler {
             Decision::Refused => "refused",
             Decision::NotAsked => "not asked",
         };
-        sqlx::query!(
+        let query = sqlx::query!(
             "UPDATE parcels SET follow_up = $2 WHERE id = $1",
             id,
             follow_up
-        )
-        .execute(&mut **tx)
-        .await?;
+        );
+        // An `UPDATE` that finds no row is no error, so the timeout would count as done without a
+        // trace. That happens, for example, if row-level security hides the parcel.
+        if query.execute(&mut **tx).await?.rows_affected() == 0 {
+            tracing::warn!(
+                follow_up,
+                "the parcel was not found, so its follow-up is not stored"
+            );
+        }
         Ok(())
     }
 }
