@@ -127,7 +127,8 @@ pub trait Handler<E: Sync>: Send + Sync + 'static {
     /// The consumer may roll `tx` back and call this function again for the same event. The
     /// consumer also calls the function again if a restore of the database has undone the change.
     /// So change nothing outside `tx`, and derive the ids of new rows from the event, so that a
-    /// second run makes the same change as the first.
+    /// second run makes the same change as the first. Never send `COMMIT` or `ROLLBACK` as SQL,
+    /// because your change would no longer commit together with the record.
     ///
     /// Each of your statements waits at most 250 ms for a lock. After that the statement fails, and
     /// the event is retried. If another event's failure has already held this event up, the limit is
