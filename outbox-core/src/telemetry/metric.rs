@@ -63,8 +63,8 @@ metrics_table! {
     WAL_RETAINED_BYTES: Gauge "outbox_wal_retained_bytes" [] "WAL retained for this relay.";
     DELIVERIES: Counter "inbox_deliveries_total" ["consumer", "event_type", "outcome"] "Messages handled; outcome is applied, duplicate, parked or dead. Unknown types are labelled other.";
     PARKED_TOTAL: Counter "inbox_parked_total" ["event_type", "reason"] "Times an event was parked; reason is gap, ready or retry.";
-    INBOX_BATCH: Histogram "inbox_batch_events" [] "Events in one transaction of a consumer. Without shared transactions, an event that has a handler is alone.";
-    INBOX_BATCH_SECONDS: Histogram "inbox_batch_seconds" [] "Duration of one transaction of a consumer, including its handlers.";
+    INBOX_BATCH: Histogram "inbox_batch_events" [] "Events in one transaction of a consumer. Without shared transactions, an event that has a handler is alone. Aggregate batches are not measured.";
+    INBOX_BATCH_SECONDS: Histogram "inbox_batch_seconds" [] "Duration of one transaction of a consumer, including its handlers. Aggregate batches are not measured.";
     APPEND_TO_EFFECT_SECONDS: Histogram "inbox_append_to_effect_seconds" [] "From an event's append, by its producer's clock, to its effect, by this process's.";
     OLDEST_UNPUBLISHED: Gauge "outbox_oldest_unpublished_age_seconds" [] "Age of the oldest event that is neither published nor failed nor blocked; 0 if none.";
     EVENTS: Gauge "outbox_events" ["state"] "Unpublished events by state: ready, scheduled, leased, blocked, failed. Capped at 100,000.";
