@@ -2,15 +2,18 @@
 //! read the rest of the service without this file.
 //!
 //! [`ChargeHandler`] needs one commit for each intent, and one statement for each payment. Under
-//! load, [`Batched`] writes the same rows for many orders at once. In our benchmark, that gained 11 %
-//! more orders a second with the default settings, and 26 % with order-service's `GROUP_COMMIT=on`.
+//! load, [`Batched`] writes the same rows for many orders at once. In two measurements with the default
+//! settings, that gained 11 % and 18 % more orders a second. With order-service's `GROUP_COMMIT=on`,
+//! it gained 26 %.
+//!
 //! An event that comes alone still takes the plain statements, `charge_intent::insert` and
 //! `store::insert`, which also explain each clause. If you change one of those, change its copy here
 //! too.
 //!
 //! To remove the optimisation, delete this file and the lines of `lib.rs` that name it. Then run
 //! `cargo dev sqlx`, which removes the two statements from `.sqlx`. If you keep our pages, also
-//! remove the file's name from docs/walkthrough.md and docs/stability.md, because a test checks them.
+//! remove the file's name from docs/deploy.md, docs/events.md, docs/stability.md and
+//! docs/walkthrough.md, because a test checks them.
 //!
 //! `Batcher` is an internal of outbox-core, which any release may change. So if you copy this file,
 //! you may have to adapt it when you update the library.
