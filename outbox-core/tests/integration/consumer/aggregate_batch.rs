@@ -120,7 +120,7 @@ async fn parked_events_form_a_batch_up_to_the_next_gap() {
 
 #[tokio::test]
 async fn two_instances_with_the_same_run_apply_it_once() {
-    let inbox = Inbox::new().await;
+    let inbox = Inbox::with_real_lock_timeouts().await;
     let [one, other] = [local_consumer(&inbox), local_consumer(&inbox)];
     let id = Uuid::now_v7();
     let events = messages(id, 1..=60);

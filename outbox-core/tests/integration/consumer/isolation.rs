@@ -292,7 +292,7 @@ async fn a_locked_inbox_row_delays_only_its_own_aggregate(transactions: Transact
 /// Another instance locks the row while it parks a later event, and it may be slow.
 #[tokio::test]
 async fn a_rejection_is_stored_although_its_inbox_row_is_locked_for_seconds() {
-    let inbox = Inbox::new().await;
+    let inbox = Inbox::with_real_lock_timeouts().await;
     let consumer = inbox.consumer();
     let id = Uuid::now_v7();
     consumer.deliver(&[message(id, 1, "apply")]).await.unwrap();

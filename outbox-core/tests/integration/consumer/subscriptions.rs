@@ -20,7 +20,7 @@ use test_support::{Nats, Postgres, await_rows, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::support::Inbox;
+use crate::support::{Inbox, lengthen_lock_timeouts};
 
 /// Stores each payload, and rejects an empty one.
 struct RecordText(&'static str);
@@ -51,6 +51,7 @@ async fn database_with_entries() -> PgPool {
     let db = database(Postgres::shared().await.unwrap()).await;
     let table = "CREATE TABLE entries (id bigserial PRIMARY KEY, handler text, aggregate_id uuid, text text)";
     sqlx::query(table).execute(&db).await.unwrap();
+    lengthen_lock_timeouts(&db, &["inbox_sequences", "entries"]).await;
     db
 }
 

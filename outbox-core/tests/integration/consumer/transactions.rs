@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::support::Transactions::{self, Own, Shared};
-use crate::support::{Inbox, message, test_with_both_choices};
+use crate::support::{Inbox, lengthen_lock_timeouts, message, test_with_both_choices};
 
 const BURST: i64 = 200;
 
@@ -94,6 +94,11 @@ impl Application {
             db, subscription, ..
         } = Inbox::new().await;
         run(&db, schema).await;
+        let notes = "SELECT oid::regclass::text FROM pg_class WHERE relname = 'notes'";
+        let notes: Option<String> = sqlx::query_scalar(notes).fetch_optional(&db).await.unwrap();
+        if let Some(notes) = notes {
+            lengthen_lock_timeouts(&db, &[notes.as_str()]).await;
+        }
         let outbox = Outbox::new(db.clone()).with_connection_limit(4);
         let config = ConsumerConfig::default();
         let consumer =

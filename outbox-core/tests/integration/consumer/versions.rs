@@ -13,6 +13,8 @@ use test_support::Postgres;
 use test_support::things::{TestOutbox, context, database, drain, messages};
 use uuid::Uuid;
 
+use crate::support::lengthen_lock_timeouts;
+
 #[derive(Serialize, Deserialize)]
 struct Total {
     amount: i64,
@@ -122,6 +124,7 @@ async fn consume(
     let db = database(Postgres::shared().await.unwrap()).await;
     let table = "CREATE TABLE books (line bigserial PRIMARY KEY, amount bigint, tax bigint)";
     sqlx::query(table).execute(&db).await.unwrap();
+    lengthen_lock_timeouts(&db, &["inbox_sequences", "books"]).await;
     let subscription = Subscription::new(outbox.name.clone(), "books");
     let consumer = Consumer::new(
         outbox_core::Outbox::new(db.clone()),

@@ -127,7 +127,7 @@ async fn both_events_with_one_sequence_are_woken() {
 #[tokio::test]
 #[ignore = "long drill"]
 async fn thousands_of_events_behind_a_dead_letter_are_not_touched_by_another_retry() {
-    let inbox = Inbox::new().await;
+    let inbox = Inbox::with_real_lock_timeouts().await;
     let consumer = inbox.consumer();
     let [stuck, other] = [(); 2].map(|()| Uuid::now_v7());
     assert_eq!(
@@ -168,7 +168,7 @@ async fn thousands_of_events_behind_a_dead_letter_are_not_touched_by_another_ret
 #[tokio::test]
 #[ignore = "long drill"]
 async fn events_that_stop_waiting_at_the_same_time_do_not_compete_for_their_aggregate() {
-    let inbox = Inbox::new().await;
+    let inbox = Inbox::with_real_lock_timeouts().await;
     // Five of these in a row take longer than the inbox waits for a lock.
     let slow_parking = "
         CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS

@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::{Recorder, Transactions};
+use super::{Recorder, Transactions, lengthen_lock_timeouts};
 
 pub struct Inbox {
     pub db: PgPool,
@@ -26,7 +26,16 @@ pub struct Inbox {
 }
 
 impl Inbox {
+    /// An inbox without a stream. No broker repeats a delivery here, so this inbox has
+    /// [longer lock timeouts](lengthen_lock_timeouts).
     pub async fn new() -> Self {
+        let inbox = Self::with_real_lock_timeouts().await;
+        lengthen_lock_timeouts(&inbox.db, &["inbox_sequences", "effects"]).await;
+        inbox
+    }
+
+    /// An inbox without a stream, for a test in which the consumer's lock timeouts play a part.
+    pub async fn with_real_lock_timeouts() -> Self {
         Self::on(Postgres::shared().await.unwrap()).await
     }
 

@@ -1,6 +1,7 @@
 //! Fixtures that several groups of tests share.
 
 mod inbox;
+mod lock_timeouts;
 mod messages;
 mod recorder;
 mod transactions;
@@ -9,6 +10,7 @@ use test_support::eventually;
 use test_support::things::{TestOutbox, WAIT_TIMEOUT};
 
 pub use self::inbox::{Inbox, Running, quick, retry_until_applied, retry_until_dead};
+pub use self::lock_timeouts::lengthen_lock_timeouts;
 pub use self::messages::{message, message_with, with_header};
 pub use self::recorder::{Instruction, Recorder};
 pub use self::transactions::Transactions;
