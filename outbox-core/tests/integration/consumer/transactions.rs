@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use sqlx::{AssertSqlSafe, Executor, PgPool};
 use test_support::things::{ThingHappened, WAIT_TIMEOUT, broker, context, run};
-use test_support::{Nats, await_rows, eventually};
+use test_support::{Nats, await_count, await_rows, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -119,14 +119,17 @@ impl Application {
     /// Also waits until all have taken effect, because a slow machine parks some of them.
     async fn apply_burst(&self, event: impl Fn(i64) -> WireMessage) {
         self.deliver_burst(event).await;
-        eventually(WAIT_TIMEOUT, "all events take effect", async || {
-            while self.consumer.deliver_parked().await.unwrap() > 0 {}
-            match self.count("SELECT count(*) FROM processed_events").await {
-                BURST => Ok(()),
-                applied => Err(applied),
+        let deliver_parked = async {
+            loop {
+                if self.consumer.deliver_parked().await.unwrap() == 0 {
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                }
             }
-        })
-        .await;
+        };
+        tokio::select! {
+            () = await_count(&self.db, "SELECT count(*) FROM processed_events", BURST) => {}
+            () = deliver_parked => {}
+        }
     }
 
     async fn count(&self, sql: &'static str) -> i64 {
