@@ -139,7 +139,7 @@ async fn an_event_whose_predecessor_is_lost_meanwhile_waits_for_it(transactions:
     let consumer = inbox.consumer();
     let id = Uuid::now_v7();
     let first = message(id, 1, "apply");
-    let second = message(id, 2, "call_slowly");
+    let second = message(id, 2, "call_until_released");
     consumer
         .deliver(std::slice::from_ref(&first))
         .await
@@ -163,6 +163,7 @@ async fn an_event_whose_predecessor_is_lost_meanwhile_waits_for_it(transactions:
                 .await
                 .unwrap();
         }
+        inbox.handler.released.notify_one();
     };
     let (delivered, ()) = tokio::join!(consumer.deliver(std::slice::from_ref(&second)), restore);
     assert_eq!(
@@ -170,6 +171,8 @@ async fn an_event_whose_predecessor_is_lost_meanwhile_waits_for_it(transactions:
         (vec![Parked], vec![])
     );
     assert_eq!(consumer.deliver(&[first]).await.unwrap(), [Applied]);
+    // Releases the repeated call in advance.
+    inbox.handler.released.notify_one();
     retry_until_applied(&inbox, &consumer, id, &[1, 2]).await;
 }
 
