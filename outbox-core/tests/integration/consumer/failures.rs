@@ -17,8 +17,8 @@ use test_support::{Postgres, eventually};
 use uuid::Uuid;
 
 use crate::support::{
-    Inbox, Running, Transactions, message, quick, retry_until_applied, test_with_both_choices,
-    with_header,
+    Inbox, Running, SHORT_ACK_WAIT, Transactions, message, quick, retry_until_applied,
+    test_with_both_choices, with_header,
 };
 
 #[tokio::test]
@@ -322,8 +322,7 @@ async fn long_work_extends_its_ack_deadline() {
     outbox.append_payload(id, 1, json!("call_slowly")).await;
     drain(&outbox.relay()).await;
     let instances =
-        join_all((0..2).map(|_| inbox.run(|config| config.ack_wait = Duration::from_secs(3))))
-            .await;
+        join_all((0..2).map(|_| inbox.run(|config| config.ack_wait = SHORT_ACK_WAIT))).await;
     inbox.await_effects_of(id, &[1]).await;
     join_all(instances.into_iter().map(Running::stop)).await;
     assert_eq!(

@@ -14,6 +14,9 @@ use uuid::Uuid;
 
 use crate::support::{Inbox, Running, message};
 
+/// A holder starts no call once half of its lease has passed, so a claim may take three seconds.
+const LEASE: Duration = Duration::from_secs(6);
+
 /// Parks events whose calls last until the test releases them, and makes those events due. Each has
 /// had one call, which has failed.
 async fn park(inbox: &Inbox, events: usize) {
@@ -69,12 +72,11 @@ async fn a_database_that_stalls_for_five_seconds_does_not_end_the_lease() {
 
 #[tokio::test]
 async fn a_holder_that_cannot_renew_its_lease_starts_no_further_call() {
-    let lease = Duration::from_secs(4);
     let mut inbox = Inbox::new().await;
     inbox.limits = CallLimits::from_timeout(Duration::from_hours(1)).with_concurrency(1);
     park(&inbox, 2).await;
     let mut config = ConsumerConfig::default();
-    config.ack_wait = lease;
+    config.ack_wait = LEASE;
     let outbox = Outbox::new(inbox.db.clone());
     let holder =
         Consumer::new(outbox, inbox.subscription.clone(), inbox.handlers(), config).unwrap();
@@ -88,7 +90,7 @@ async fn a_holder_that_cannot_renew_its_lease_starts_no_further_call() {
             "UPDATE parked_events SET lease_id = gen_random_uuid()",
         )
         .await;
-        sleep(lease / 2 + Duration::from_millis(100)).await;
+        sleep(LEASE / 2 + Duration::from_millis(100)).await;
         // The first releases the call in flight. The second would release a call that must not start.
         inbox.handler.released.notify_one();
         inbox.handler.released.notify_one();
@@ -127,9 +129,11 @@ async fn a_renewal_that_hangs_is_repeated_before_the_lease_ends() {
 #[tokio::test]
 async fn a_call_that_fails_after_its_lease_has_ended_leaves_the_new_holder_alone() {
     let mut inbox = Inbox::new().await;
-    inbox.limits = CallLimits::from_timeout(Duration::from_secs(6)).with_concurrency(1);
+    // The holder renews its lease until the test takes the lease away, which may happen late.
+    let call_timeout = LEASE + Duration::from_secs(4);
+    inbox.limits = CallLimits::from_timeout(call_timeout).with_concurrency(1);
     park(&inbox, 1).await;
-    let holder = inbox.consumer_with(|config| config.ack_wait = Duration::from_secs(4));
+    let holder = inbox.consumer_with(|config| config.ack_wait = LEASE);
 
     // Nobody releases the call, so the call times out.
     let (result, ()) = tokio::join!(holder.deliver_parked(), async {

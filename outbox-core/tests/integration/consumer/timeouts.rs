@@ -17,7 +17,9 @@ use test_support::things::{ThingHappened, WAIT_TIMEOUT, context};
 use test_support::{await_rows, eventually};
 use uuid::Uuid;
 
-use crate::support::{Inbox, Running, Transactions, message, quick, test_with_both_choices};
+use crate::support::{
+    Inbox, Running, SHORT_ACK_WAIT, Transactions, message, quick, test_with_both_choices,
+};
 
 fn dispatcher(inbox: &Inbox) -> Dispatcher {
     Dispatcher::new(
@@ -305,7 +307,7 @@ async fn a_call_that_outlasts_the_lease_is_not_repeated_by_another_instance() {
     let mut instances = Vec::new();
     for _ in 0..2 {
         let runtime = inbox
-            .runtime(|config| config.ack_wait = Duration::from_secs(3))
+            .runtime(|config| config.ack_wait = SHORT_ACK_WAIT)
             .await;
         instances.push(Running::start(runtime.with_timeouts(inbox.handlers())));
     }

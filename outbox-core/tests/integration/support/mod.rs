@@ -12,7 +12,7 @@ use test_support::things::{TestOutbox, WAIT_TIMEOUT};
 pub use self::inbox::{Inbox, Running, quick, retry_until_applied, retry_until_dead};
 pub use self::lock_timeouts::lengthen_lock_timeouts;
 pub use self::messages::{message, message_with, with_header};
-pub use self::recorder::{Instruction, Recorder};
+pub use self::recorder::{Instruction, Recorder, SHORT_ACK_WAIT};
 pub use self::transactions::Transactions;
 pub(crate) use self::transactions::test_with_both_choices;
 

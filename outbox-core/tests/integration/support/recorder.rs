@@ -11,6 +11,10 @@ use sqlx::Connection;
 use tokio::sync::Notify;
 use uuid::Uuid;
 
+/// An ack wait, and thus a lease, that `CallSlowly` outlasts. The consumer extends an ack deadline
+/// after a third of this time, so the machine may pause for three seconds.
+pub const SHORT_ACK_WAIT: Duration = Duration::from_secs(5);
+
 /// Writes a row for each event it is given, and fails where the event says so.
 #[derive(Default, Clone)]
 pub struct Recorder {
@@ -73,8 +77,7 @@ impl ExternalHandler<Instruction> for Recorder {
                 InstructedFailure.into(),
             )),
             Instruction::CallSlowly => {
-                // Longer than the ack deadline of the test that uses it.
-                tokio::time::sleep(Duration::from_secs(4)).await;
+                tokio::time::sleep(SHORT_ACK_WAIT + Duration::from_secs(1)).await;
                 Ok(())
             }
             Instruction::CallUntilReleased => {
