@@ -19,9 +19,11 @@ use crate::support::{
     with_header,
 };
 
-#[tokio::test]
-async fn an_event_that_needs_another_database_waits_for_it_and_delays_no_other() {
-    let inbox = Inbox::new().await;
+test_with_both_choices!(an_event_that_needs_another_database_waits_for_it_and_delays_no_other);
+async fn an_event_that_needs_another_database_waits_for_it_and_delays_no_other(
+    transactions: Transactions,
+) {
+    let inbox = Inbox::new().await.with(transactions);
     let consumer = inbox.consumer_with(|config| config.max_attempts = 1);
     let id = Uuid::now_v7();
     let batch = [
@@ -96,7 +98,9 @@ async fn a_poison_event_becomes_a_dead_letter_and_delays_no_other(transactions: 
 #[ignore = "long drill: large volumes"]
 async fn more_poison_than_a_batch_holds_does_not_stop_the_good_ones() {
     let outbox = TestOutbox::new().await;
-    let inbox = Inbox::subscribed_to(&outbox).await;
+    let inbox = Inbox::subscribed_to(&outbox)
+        .await
+        .with(Transactions::Shared);
     let poison: Vec<Uuid> = (0..100).map(|_| Uuid::now_v7()).collect();
     let good: Vec<Uuid> = (0..20).map(|_| Uuid::now_v7()).collect();
     // The second of each good aggregate waits among the poison for its first.
