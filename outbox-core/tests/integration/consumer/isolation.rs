@@ -335,7 +335,7 @@ async fn a_slow_call_does_not_delay_another_aggregate() {
     drain(&outbox.relay()).await;
     eventually(
         WAIT_TIMEOUT,
-        "the slow one has started_at",
+        "the slow one has started",
         async || match inbox.handler.calls.load(Ordering::SeqCst) {
             1 => Ok(()),
             count => Err(count),

@@ -151,7 +151,7 @@ async fn an_old_instance_keeps_new_types_and_versions_for_the_new_release_and_th
     register_new_release(&inbox, &inbox.subscription).await;
     let id = Uuid::now_v7();
     outbox.append_payload(id, 1, json!("apply")).await;
-    // Enough for a run.
+    // Enough for an aggregate batch.
     for sequence in 2..=20 {
         publish(&outbox, id, sequence, &NewType).await;
     }
