@@ -15,9 +15,8 @@ use outbox_core::{
 };
 use serde::{Deserialize, Serialize};
 use sqlx::PgPool;
-use test_support::things::{WAIT_TIMEOUT, database};
+use test_support::things::{WAIT_TIMEOUT, database, run};
 use test_support::{Postgres, eventually, new_database};
-use tracing::Level;
 
 static LOG: Mutex<Vec<u8>> = Mutex::new(Vec::new());
 
@@ -36,7 +35,7 @@ impl Write for LogWriter {
 fn capture_log() {
     // Only the first test installs the subscriber.
     let _ = tracing_subscriber::fmt()
-        .with_max_level(Level::INFO)
+        .with_env_filter("info,outbox_core::consumer=debug")
         .with_writer(|| LogWriter)
         .with_ansi(false)
         .without_time()
@@ -205,6 +204,39 @@ async fn a_function_for_several_events_logs_the_ids_of_none() {
     application.deliver(&events).await;
     application.await_applied_together(30).await;
     assert_logged("", "handling a batch");
+}
+
+const PRIVATE_TEXT: &str = "for your eyes only";
+
+struct InsertPrivateText;
+
+impl Handler<NoteEdited> for InsertPrivateText {
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        _: &Received<NoteEdited>,
+    ) -> Result<(), HandlerError> {
+        let insert = sqlx::query("INSERT INTO notes VALUES ($1)").bind(PRIVATE_TEXT);
+        insert.execute(&mut **tx).await?;
+        Ok(())
+    }
+}
+
+/// PostgreSQL's error has the whole row as a detail, which the error's `Debug` form would print.
+#[tokio::test]
+async fn a_shared_commit_does_not_log_a_row_that_the_database_refuses() {
+    let application = Application::sharing(InsertPrivateText).await;
+    let table = "CREATE TABLE notes (body text CONSTRAINT refuse_all CHECK (false))";
+    run(&application.db, table).await;
+    let events = [edit("refused1", 1), edit("refused2", 1)];
+
+    application.deliver(&events).await;
+
+    let log = String::from_utf8(LOG.lock().unwrap().clone()).unwrap();
+    let is_refusal =
+        |line: &str| line.contains("a shared commit failed") && line.contains("refuse_all");
+    assert!(log.lines().any(is_refusal), "{log}");
+    assert!(!log.contains(PRIVATE_TEXT), "{log}");
 }
 
 #[tokio::test]
