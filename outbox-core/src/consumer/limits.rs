@@ -361,8 +361,17 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn retries_and_background_calls_take_turns_at_the_spare_rate() {
+        // A call leaves the line after `MAX_WAIT_BEHIND_OTHERS` on Tokio's clock, while the rate
+        // follows real time. So move that clock in steps, which leave out any pause of the machine.
+        tokio::spawn(async {
+            let step = Duration::from_millis(10);
+            loop {
+                std::thread::sleep(step);
+                tokio::time::advance(step).await;
+            }
+        });
         let calls = [[Retry; 4], [Poll; 4]].concat();
         assert_eq!(
             admission_order(&limits_with_rate(10), &calls).await,

@@ -2,8 +2,9 @@
 
 use async_nats::jetstream::stream;
 use outbox_core::config::RelayConfig;
+use outbox_core::relay::BatchReport;
 use test_support::Nats;
-use test_support::things::{TestOutbox, TestRelay, drain, remove_stream_limits, run};
+use test_support::things::{TestOutbox, TestRelay, WAIT_TIMEOUT, drain, remove_stream_limits, run};
 use uuid::Uuid;
 
 /// A relay that has checked its stream, and so knows whether it takes batches.
@@ -24,6 +25,19 @@ async fn checked_relay(
     let stream = outbox.stream();
     stream.ensure().await.unwrap();
     TestRelay::new(outbox.db.clone(), stream, RelayConfig::default())
+}
+
+/// Like [`drain`], but Tokio's clock stands still meanwhile. The relay turns batches off if an ack
+/// takes more than a second, so a slow disk would otherwise decide how the events are published.
+async fn drain_without_timeouts(relay: &TestRelay) -> BatchReport {
+    // A paused clock jumps to the next timer unless a blocking task runs. This task ends when the
+    // sender is dropped, or after `WAIT_TIMEOUT` if the relay hangs.
+    let (_sender, receiver) = std::sync::mpsc::channel::<()>();
+    tokio::task::spawn_blocking(move || receiver.recv_timeout(WAIT_TIMEOUT));
+    tokio::time::pause();
+    let report = drain(relay).await;
+    tokio::time::resume();
+    report
 }
 
 /// Appends 20 events to each of two aggregates.
@@ -61,8 +75,9 @@ async fn a_claim_is_one_batch_if_the_stream_allows_it() {
     for is_allowed in [true, false] {
         let outbox = TestOutbox::new().await;
         let aggregates = two_aggregates(&outbox).await;
-        drain(&checked_relay(&outbox, |stream| stream.allow_atomic_publish &= is_allowed).await)
-            .await;
+        let relay =
+            checked_relay(&outbox, |stream| stream.allow_atomic_publish &= is_allowed).await;
+        drain_without_timeouts(&relay).await;
         assert_published(&outbox, aggregates).await;
         assert!(
             outbox
@@ -79,19 +94,19 @@ async fn only_a_batch_with_a_known_message_id_is_published_singly() {
     let outbox = TestOutbox::new().await;
     let relay = checked_relay(&outbox, |_| ()).await;
     let unmarked = two_aggregates(&outbox).await;
-    drain(&relay).await;
+    drain_without_timeouts(&relay).await;
     run(
         &outbox.db,
         "UPDATE outbox_deliveries SET published_at = NULL, stream_sequence = NULL",
     )
     .await;
     let new = two_aggregates(&outbox).await;
-    assert_eq!(drain(&relay).await.published, 80);
+    assert_eq!(drain_without_timeouts(&relay).await.published, 80);
     assert_published(&outbox, unmarked).await;
     assert_published(&outbox, new).await;
 
     two_aggregates(&outbox).await;
-    drain(&relay).await;
+    drain_without_timeouts(&relay).await;
     let last = outbox.messages().await.pop().unwrap();
     assert!(last.headers.contains_key("Nats-Batch-Id"));
 }
