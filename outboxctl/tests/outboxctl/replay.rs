@@ -73,6 +73,7 @@ async fn a_replay_keeps_its_rate_and_the_order_of_each_aggregate() {
 #[tokio::test]
 async fn a_replay_that_was_stopped_can_be_resumed() {
     let (outbox, ctl) = published_outbox(20).await;
+    // At this rate the replay would take 30 seconds, so the signal comes long before its end.
     let replay = [
         "replay",
         "--type",
@@ -80,7 +81,7 @@ async fn a_replay_that_was_stopped_can_be_resumed() {
         "--yes",
         "--json",
         "--rate",
-        "10",
+        "2",
     ];
     let mut command = ctl.command(&replay).await;
     command
@@ -90,7 +91,7 @@ async fn a_replay_that_was_stopped_can_be_resumed() {
     let pid = Pid::from_raw(child.id().unwrap() as i32).unwrap();
     eventually(WAIT_TIMEOUT, "some are sent", async || {
         match outbox.published().await.len() {
-            sent if sent > 70 => Ok(()),
+            sent if sent >= 60 + 4 => Ok(()),
             sent => Err(sent),
         }
     })
@@ -101,7 +102,7 @@ async fn a_replay_that_was_stopped_can_be_resumed() {
     let replayed = stopped.json()["result"]["replayed"].clone();
     let sent = replayed["sent"].as_i64().unwrap();
     let last = replayed["last"].as_str().unwrap().to_owned();
-    assert!((10..60).contains(&sent), "{replayed}");
+    assert!((4..60).contains(&sent), "{replayed}");
     let (_, _, recorded, has_ended, details) = ctl.actions().await.pop().unwrap();
     assert_eq!(
         (recorded, has_ended, &details["last"]),

@@ -65,7 +65,7 @@ pub async fn database(postgres: &Postgres) -> PgPool {
     connection.close().await.expect("the connection closes");
     PgPoolOptions::new()
         .max_connections(20)
-        .acquire_timeout(Duration::from_secs(3))
+        .acquire_timeout(Duration::from_secs(10))
         .connect(&url)
         .await
         .expect("a pool can connect too")

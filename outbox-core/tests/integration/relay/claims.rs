@@ -18,7 +18,11 @@ async fn three_relays_publish_every_event_once_and_each_aggregate_in_order() {
     let stop = CancellationToken::new();
     let mut relays = Vec::new();
     for _ in 0..3 {
-        let relay = outbox.relay_with(|config| config.batch = 25);
+        let relay = outbox.relay_with(|config| {
+            config.batch = 25;
+            // A relay releases its events if the lease runs low, and they would count twice.
+            config.lease = Duration::from_hours(1);
+        });
         let stop = stop.clone();
 
         relays.push(tokio::spawn(async move {

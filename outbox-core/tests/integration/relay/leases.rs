@@ -43,10 +43,13 @@ async fn a_relay_that_lost_its_lease_changes_nothing() {
     outbox.append(id, 1).await;
     outbox.insert(id, 2..=2, UNSENDABLE).await;
     outbox.append(id, 3).await;
-    let relay = outbox.relay_with(|config| {
-        config.lease = Duration::from_secs(8);
-        config.publish_timeout = Duration::from_secs(6);
-    });
+    // The relay may start a publish for six seconds, and renews its lease after three.
+    let mut config = RelayConfig::default();
+    config.publish_timeout = WAIT_TIMEOUT;
+    config.lease = WAIT_TIMEOUT + Duration::from_secs(6);
+    let broker = outbox.stream().broker().clone();
+    let stream = OutboxStream::existing(broker, outbox.name.clone(), WAIT_TIMEOUT);
+    let relay = TestRelay::new(outbox.db.clone(), stream, config);
 
     nats.freeze().await.unwrap();
     let batch = tokio::spawn(async move { relay.run_once().await.unwrap() });
@@ -64,7 +67,7 @@ async fn a_relay_that_lost_its_lease_changes_nothing() {
     }
     let held = outbox.rows().await;
     // Long enough for it to renew its lease, and not for its publish to time out.
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    tokio::time::sleep(Duration::from_secs(4)).await;
     nats.thaw().await.unwrap();
 
     let batch = batch.await.unwrap();
@@ -102,8 +105,9 @@ async fn a_relay_without_its_lease_starts_no_further_publish() {
         timeout,
     );
     let mut config = RelayConfig::default();
-    config.lease = Duration::from_secs(4);
-    config.publish_timeout = Duration::from_secs(2);
+    config.publish_timeout = timeout;
+    // Without a renewal, the relay may start publishes for five seconds.
+    config.lease = timeout + Duration::from_secs(5);
     let relay = TestRelay::new(outbox.db.clone(), stream, config);
     relay.run_once().await.unwrap();
 
