@@ -139,12 +139,15 @@ impl Application {
         Self { db, consumer }
     }
 
+    /// Delivers again after an error, as the broker would. On a slow disk, one transaction can time
+    /// out while it waits for another to extend a table.
     async fn deliver(&self, events: &[Envelope]) {
         let messages = events.iter().map(|event| event.to_message("test").unwrap());
-        self.consumer
-            .deliver(&Vec::from_iter(messages))
-            .await
-            .unwrap();
+        let messages = Vec::from_iter(messages);
+        eventually(WAIT_TIMEOUT, "the events are delivered", async || {
+            self.consumer.deliver(&messages).await
+        })
+        .await;
     }
 
     /// Waits until this many events have taken effect, and asserts that some shared a transaction.

@@ -70,7 +70,10 @@ async fn the_runtime_runs_retention_and_reconciliation() {
 
     let (outbox, runtime) = runtime(&fixture, &fixture.db);
     let running = Running::start(runtime);
-    let mut tx = outbox.begin(&context()).await.unwrap();
+    let mut tx = eventually(WAIT_TIMEOUT, "the outbox is reconciled", async || {
+        outbox.begin(&context()).await
+    })
+    .await;
     tx.append(aggregate, 1, &ThingHappened(json!({}))).unwrap();
     assert_eq!(
         DbErrorClass::of(&tx.commit().await.unwrap_err()),

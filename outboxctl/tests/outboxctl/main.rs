@@ -12,6 +12,7 @@ mod repair;
 mod replay;
 mod status;
 mod subscriptions;
+mod support;
 mod timeouts;
 mod ui_backlog;
 mod ui_changes;

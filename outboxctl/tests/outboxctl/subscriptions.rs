@@ -9,6 +9,8 @@ use test_support::things::{TestOutbox, drain, messages};
 use test_support::ui_server::{TOKEN, UiServer, WITH_CHANGES};
 use uuid::Uuid;
 
+use crate::support::load_page;
+
 /// Of one aggregate, `email` and `ledger` have applied event 1, and have event 2 as a dead letter.
 /// `email` has parked event 3.
 async fn two_subscriptions() -> (TestOutbox, Ctl, String) {
@@ -82,14 +84,14 @@ async fn each_subscription_is_named_filtered_and_retried_separately() {
         &["subscription email", "subscription ledger"],
     );
     assert_contains(
-        &ui.get(&format!("/timeline?of={key}")).await,
+        &load_page(&ui, &format!("/timeline?of={key}")).await,
         &[
             "email, inbox</b><span>applied",
             "ledger, inbox</b><span>applied",
             "email, inbox</b><span>parked",
         ],
     );
-    let flow = ui.get("/flow").await;
+    let flow = load_page(&ui, "/flow").await;
     assert_contains(
         &flow,
         &[
@@ -116,8 +118,7 @@ async fn each_subscription_is_named_filtered_and_retried_separately() {
             .as_array()
             .unwrap()
             .len();
-        let links = ui
-            .get(&format!("/{queue}?{name}={value}"))
+        let links = load_page(&ui, &format!("/{queue}?{name}={value}"))
             .await
             .matches(&format!("href=\"/{queue}/"))
             .count();
@@ -193,7 +194,9 @@ async fn payloads_are_shown_as_stored() {
     assert_contains(&ctl.run(&["show", "k"]).await.out, &[stored]);
     assert_contains(&ctl.run(&["show", "k", "--json"]).await.out, &[stored]);
     assert_contains(
-        &ui.get("/timeline?of=k").await.replace("&quot;", "\""),
+        &load_page(&ui, "/timeline?of=k")
+            .await
+            .replace("&quot;", "\""),
         &[stored],
     );
 
@@ -235,7 +238,7 @@ async fn payloads_are_shown_as_stored() {
             in_json
         );
         assert_contains(
-            &ui.get(&format!("/dead-letters/{id}"))
+            &load_page(&ui, &format!("/dead-letters/{id}"))
                 .await
                 .replace("&quot;", "\""),
             &[in_ui],

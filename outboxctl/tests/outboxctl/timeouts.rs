@@ -12,6 +12,8 @@ use test_support::things::{context, run};
 use test_support::ui_server::UiServer;
 use uuid::Uuid;
 
+use crate::support::load_page;
+
 #[derive(Serialize, Deserialize)]
 struct Reminder {
     email: String,
@@ -156,7 +158,7 @@ async fn the_timeline_shows_when_the_timeouts_of_its_aggregate_are_due() {
 
     let ui = UiServer::start(&ctl, &[]).await;
     let shown_keys = async |subject: &str| {
-        let page = ui.get(&format!("/timeline?of={subject}")).await;
+        let page = load_page(&ui, &format!("/timeline?of={subject}")).await;
         assert!(!page.contains("No service knows"), "{page}");
         let is_shown = |due_at: &str| page.contains(&format!(">{due_at}</time>"));
         let shown = due_times.iter().filter(|(_, due_at)| is_shown(due_at));

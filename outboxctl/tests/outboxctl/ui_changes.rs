@@ -8,6 +8,8 @@ use test_support::things::TestOutbox;
 use test_support::ui_server::{TOKEN, UiServer, WITH_CHANGES};
 use uuid::Uuid;
 
+use crate::support::load_page;
+
 async fn failed_event() -> (TestOutbox, Ctl) {
     let outbox = TestOutbox::new().await;
     let ctl = Ctl::of(&outbox).await;
@@ -131,7 +133,7 @@ async fn a_database_error_hides_no_other_service() {
         .unwrap();
     let ui = UiServer::start(&ctl.with_peer(&others_ctl.url()), &WITH_CHANGES).await;
     for (path, expected) in [("/flow", "From things"), ("/events", "ThingHappened")] {
-        let text = ui.get(path).await;
+        let text = load_page(&ui, path).await;
         assert!(
             text.contains(expected) && text.contains("DATABASE_URL_PEER"),
             "{path}: {text}"
@@ -146,9 +148,11 @@ async fn resolve_shows_the_incidents_that_it_closes() {
                 VALUES (gen_random_uuid(), 'messages_missed', 'OTHERS', 3, 7, 5)";
     sqlx::query(loss).execute(&outbox.db).await.unwrap();
     let ui = UiServer::start(&ctl, &WITH_CHANGES).await;
-    let preview = ui
-        .get("/change?service=things&repair=resolve&of=messages_missed")
-        .await;
+    let preview = load_page(
+        &ui,
+        "/change?service=things&repair=resolve&of=messages_missed",
+    )
+    .await;
     assert!(
         preview.contains("messages_missed") && preview.contains("OTHERS"),
         "{preview}"

@@ -10,6 +10,8 @@ use test_support::ui_server::UiServer;
 use time::OffsetDateTime;
 use uuid::Uuid;
 
+use crate::support::load_page;
+
 #[tokio::test]
 async fn a_problem_that_two_services_see_is_listed_once() {
     let (producer, ctl) = published_outbox(1).await;
@@ -44,7 +46,7 @@ async fn a_problem_that_two_services_see_is_listed_once() {
     }
 
     let ui = UiServer::start(&ctl.with_peer(&subscriber_ctl.url()), &[]).await;
-    let page = ui.get("/flow").await;
+    let page = load_page(&ui, "/flow").await;
     assert_eq!(page.matches("ledger is paused").count(), 1, "{page}");
     assert_eq!(page.matches("1 event failed").count(), 2, "{page}");
 }
@@ -57,13 +59,13 @@ async fn a_service_without_a_stream_shows_its_outbox_only_if_events_wait_there()
          INSERT INTO inbox_subscriptions (consumer, stream) VALUES ('ledger', 'THINGS')";
     run(&outbox.db, only_consume).await;
 
-    let page = UiServer::start(&ctl, &[]).await.get("/flow").await;
+    let page = load_page(&UiServer::start(&ctl, &[]).await, "/flow").await;
     assert!(page.contains("No events yet"), "{page}");
     assert!(!page.contains("<h3>Outbox</h3>"), "{page}");
     assert!(!page.contains("Leases in"), "{page}");
 
     outbox.append(Uuid::now_v7(), 1).await;
-    let page = UiServer::start(&ctl, &[]).await.get("/flow").await;
+    let page = load_page(&UiServer::start(&ctl, &[]).await, "/flow").await;
     assert!(page.contains("<h3>Outbox</h3>"), "{page}");
     assert!(page.contains("Leases in"), "{page}");
 }
