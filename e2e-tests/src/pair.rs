@@ -264,6 +264,8 @@ impl PairBuilder {
     }
 
     async fn try_start(self) -> anyhow::Result<Pair> {
+        // Otherwise the first use of outboxctl would run cargo within one of the test's time limits.
+        test_support::build(&["order-service", "payment-service", "outboxctl"]).await?;
         let own_postgres = if self.own_servers {
             Some(Postgres::start().await?)
         } else {

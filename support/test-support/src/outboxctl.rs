@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::Read;
+use std::path::PathBuf;
 use std::process::Output;
 
 use outbox_core::db::write_source;
@@ -65,6 +66,7 @@ impl Ctl {
 
     /// For an outbox on the broker that all tests share.
     pub async fn of(outbox: &TestOutbox) -> Self {
+        build_outboxctl().await;
         write_source(&outbox.db, &outbox.name).await.unwrap();
         Self::new(&outbox.db, Nats::shared().await.unwrap().url())
     }
@@ -95,7 +97,7 @@ impl Ctl {
 
     /// The command, for a test that starts and stops it itself.
     pub async fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(program("outboxctl").await.expect("the programs build"));
+        let mut command = Command::new(build_outboxctl().await);
         command
             .args(arguments)
             .env_clear()
@@ -124,6 +126,7 @@ impl Ctl {
 
     /// Waits until `status` fails, with a problem that contains `text`.
     pub async fn await_problem(&self, text: &str) {
+        build_outboxctl().await;
         crate::eventually(WAIT_TIMEOUT, &format!("status says: {text}"), async || {
             let output = self.run(&["status", "--json"]).await;
             let is_reported =
@@ -135,6 +138,7 @@ impl Ctl {
 
     /// Waits until `erase` refuses the aggregate for this reason. It must never succeed meanwhile.
     pub async fn await_erase_refusal(&self, kind: &str, key: Uuid, reason: &str) {
+        build_outboxctl().await;
         crate::eventually(
             WAIT_TIMEOUT,
             "erase names the unfinished work",
@@ -183,6 +187,12 @@ impl Ctl {
             .expect("something is in the audit log");
         (who, what, event_count, has_ended)
     }
+}
+
+/// Returns the path of outboxctl. The first call in a process runs cargo, which can take minutes, so
+/// make that call before a time limit starts.
+async fn build_outboxctl() -> PathBuf {
+    program("outboxctl").await.expect("the programs build")
 }
 
 /// Decodes the output of a finished run.

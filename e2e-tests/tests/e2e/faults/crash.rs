@@ -125,8 +125,6 @@ async fn assert_survives_crash(target: Victim, point: &str, again: Repeat) {
     let orders_url = pair.orders[0].url("/orders");
     let orders_db = pair.orders_db.clone();
     let auditor = pair.auditor();
-    // The clients would give up if they had to wait for this build after the crash.
-    test_support::build(&["outboxctl"]).await.unwrap();
     let has_died = Cell::new(false);
     let clients = async {
         let mut responses = join_all((0..20).map(|n| client(&orders_url, n))).await;
