@@ -1,12 +1,20 @@
 //! An HTTP client for both services.
 
-use anyhow::ensure;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
 use reqwest::{Client, RequestBuilder, Response, StatusCode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use test_support::{Service, http_client};
+use tokio::time::{Instant, sleep};
 use uuid::Uuid;
+
+/// For how long a request is repeated while it gets 503.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+/// What the services ask for with `Retry-After`.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// An amount in minor units of its currency.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -44,6 +52,9 @@ pub struct Payment {
 }
 
 /// A client of one order-service and one payment-service.
+///
+/// Like a real client, it repeats a request after a 503, because a short pause of the database can
+/// cause one. So if your test is to prove that a request gets no 503, send that request yourself.
 #[derive(Clone)]
 pub struct Api {
     http: Client,
@@ -82,7 +93,11 @@ impl Api {
         let total = json!({"amount": amount, "currency": currency});
         let body =
             json!({"customer_id": customer, "total": total, "payment_method": payment_method});
-        read(self.http.post(&self.orders).json(&body)).await
+        // A request that gets 503 may still commit, so without a key its repeat could place a
+        // second order.
+        let key = Uuid::new_v4().to_string();
+        let request = self.http.post(&self.orders).header("Idempotency-Key", key);
+        read(request.json(&body)).await
     }
 
     /// Reads an order.
@@ -97,11 +112,8 @@ impl Api {
 
     /// Reads an order's payment, if there is one.
     pub async fn payment_of(&self, order: Uuid) -> anyhow::Result<Option<Payment>> {
-        let response = self
-            .http
-            .get(format!("{}?order_id={order}", self.payments))
-            .send()
-            .await?;
+        let request = self.http.get(format!("{}?order_id={order}", self.payments));
+        let response = send_with_retries(request).await?;
         match response.status() {
             StatusCode::NOT_FOUND => Ok(None),
             _ => Ok(Some(parse(response).await?)),
@@ -110,7 +122,21 @@ impl Api {
 }
 
 async fn read<T: DeserializeOwned>(request: RequestBuilder) -> anyhow::Result<T> {
-    parse(request.send().await?).await
+    parse(send_with_retries(request).await?).await
+}
+
+async fn send_with_retries(request: RequestBuilder) -> anyhow::Result<Response> {
+    let deadline = Instant::now() + RETRY_TIMEOUT;
+    loop {
+        let copy = request
+            .try_clone()
+            .context("the request cannot be copied")?;
+        let response = copy.send().await?;
+        if response.status() != StatusCode::SERVICE_UNAVAILABLE || Instant::now() >= deadline {
+            return Ok(response);
+        }
+        sleep(RETRY_DELAY).await;
+    }
 }
 
 async fn parse<T: DeserializeOwned>(response: Response) -> anyhow::Result<T> {

@@ -94,8 +94,8 @@ impl Pair {
             .expect("an order can be placed")
     }
 
-    /// Places an order in EUR, and retries under one idempotency key: a burst or a recovery may
-    /// return 503.
+    /// Places an order in EUR, during a burst or a fault. Unlike [`place`](Self::place), this
+    /// method also retries if no response arrives, and tries each instance in turn.
     pub async fn place_with_retries(&self, amount: i64) -> Uuid {
         let clients = Clients::new(
             self.orders

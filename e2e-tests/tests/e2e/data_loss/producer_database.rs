@@ -10,6 +10,7 @@ use super::{Drill, Services, await_incident, eventually, restore, save};
 use crate::support::WAIT_TIMEOUT;
 use crate::support::health::{await_healthy, await_unhealthy};
 use crate::support::http::{order_of, send};
+use crate::support::orders::place_at_first_try;
 
 /// The backup predates the payments.
 #[tokio::test]
@@ -218,7 +219,7 @@ async fn an_order_that_cannot_be_repaired_blocks_only_itself_also_after_a_restar
     let response = send(http_client().post(service.url(&format!("/orders/{order}/cancel")))).await;
     assert_eq!(response.status, 503, "{response:?}");
     assert!(response.header("retry-after").is_some(), "{response:?}");
-    let other = drill.pair.place(100, "EUR").await.id;
+    let other = place_at_first_try(&drill.pair).await.id;
 
     run(allow).await;
     drill.pair.await_status(order, "refunded").await;

@@ -8,7 +8,7 @@ use test_support::{Nats, await_rows};
 
 use crate::support::cluster::await_current_replicas;
 use crate::support::load::{single_attempt_pair, under_load};
-use crate::support::orders::place_orders;
+use crate::support::orders::{place_at_first_try, place_orders};
 
 /// Load runs this long before and after each node failure.
 const HEALTHY_PERIOD: Duration = Duration::from_secs(1);
@@ -50,7 +50,7 @@ async fn a_cluster_whose_leaders_die_under_load_loses_and_duplicates_nothing() {
             let leader = pair.nats.leader_of(stream).await.unwrap();
             nodes[leader].kill().await.expect("a node can be killed");
             // The remaining nodes recover unaided.
-            let order = pair.place(100, "EUR").await;
+            let order = place_at_first_try(&pair).await;
             pair.await_status(order.id, "paid").await;
             without_a_leader.push(order.id);
             nodes[leader]

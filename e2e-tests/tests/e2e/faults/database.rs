@@ -16,6 +16,7 @@ use tokio::net::{TcpListener, TcpStream};
 use crate::support::WAIT_TIMEOUT;
 use crate::support::health::{await_healthy, await_unhealthy};
 use crate::support::load::{Clients, assert_no_failed_attempts, single_attempt_pair, under_load};
+use crate::support::orders::place_at_first_try;
 use crate::support::role::start_as_services;
 
 const FAULT_DURATION: Duration = Duration::from_secs(3);
@@ -82,7 +83,7 @@ async fn after_a_failover_to_a_read_only_server_no_session_to_it_is_kept() {
     // acquire timeout.
     let mut placed = placed;
     for _ in 0..5 {
-        let orders = join_all((0..11).map(|_| pair.place(100, "EUR"))).await;
+        let orders = join_all((0..11).map(|_| place_at_first_try(&pair))).await;
         placed
             .orders
             .extend(orders.into_iter().map(|order| order.id));

@@ -16,6 +16,7 @@ use uuid::Uuid;
 use crate::support::WAIT_TIMEOUT;
 use crate::support::health::{await_healthy, await_unhealthy};
 use crate::support::http::{Response, order_of, send, start_without_broker};
+use crate::support::orders::place_at_first_try;
 
 /// The default of the setting of this name.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
@@ -142,7 +143,7 @@ async fn orders_placed_without_a_broker_are_paid_when_it_returns() {
 
     let mut orders = Vec::new();
     for _ in 0..10 {
-        orders.push(pair.place(12500, "EUR").await);
+        orders.push(place_at_first_try(&pair).await);
     }
     assert_eq!(pair.order(orders[0].id).await.status, "pending");
     let missing = get(pair.payments[0].url(&format!("/payments?order_id={}", orders[0].id))).await;

@@ -15,6 +15,7 @@ use uuid::Uuid;
 use super::settings::{databases_of_a_role, orders_are_paid, pair_with};
 use crate::support::WAIT_TIMEOUT;
 use crate::support::http::{order_of, send};
+use crate::support::orders::place_at_first_try;
 
 const CLIENTS: usize = 20;
 
@@ -165,9 +166,11 @@ async fn a_request_does_not_fail_on_a_connection_that_the_database_has_closed() 
     join_all((0..4).map(|_| pair.place(100, "EUR"))).await;
     let terminate = CONNECTIONS.replace("count(*)", "pg_terminate_backend(pid, 5000)");
     run(&pair.orders_db, &terminate).await;
-    let order = pair.place(100, "EUR").await;
+    let order = place_at_first_try(&pair).await;
     run(&pair.orders_db, &terminate).await;
-    pair.order(order.id).await;
+    let url = pair.orders[0].url(&format!("/orders/{}", order.id));
+    let response = send(http_client().get(url)).await;
+    assert_eq!(response.status, 200, "{response:?}");
 }
 
 #[tokio::test]

@@ -4,12 +4,22 @@ use async_nats::HeaderMap;
 use e2e_tests::{Order, Pair};
 use futures::{StreamExt, stream};
 use serde_json::{Value, json};
-use test_support::await_rows;
+use test_support::{await_rows, http_client};
 use uuid::Uuid;
+
+use super::http::{order_of, send};
 
 pub async fn paid(pair: &Pair) -> Order {
     let order = pair.place(100, "EUR").await;
     pair.await_status(order.id, "paid").await
+}
+
+/// Places an order, and fails on a 503, after which [`Pair::place`] would try again.
+pub async fn place_at_first_try(pair: &Pair) -> Order {
+    let request = http_client().post(pair.orders[0].url("/orders"));
+    let response = send(request.json(&order_of(Uuid::new_v4()))).await;
+    assert_eq!(response.status, 201, "{response:?}");
+    serde_json::from_str(&response.body).expect("the body is an order")
 }
 
 /// Places `count` orders, eight at a time, and returns their ids, the earliest request first.
