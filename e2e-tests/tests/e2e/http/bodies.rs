@@ -1,6 +1,7 @@
 //! The rules for the fields of `POST /orders`. service-kit tests what holds for every JSON body.
 
 use serde_json::{Value, json};
+use test_support::requests::send_repeating_503;
 use uuid::Uuid;
 
 use crate::support::http::{SharedService, order_of, send};
@@ -257,7 +258,7 @@ async fn no_damaged_body_makes_the_service_fail() {
             }
         }
         let text = String::from_utf8_lossy(&body).into_owned();
-        let response = send(
+        let response = send_repeating_503(
             orders
                 .post("/orders")
                 .header("content-type", "application/json")

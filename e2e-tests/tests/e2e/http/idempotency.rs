@@ -22,7 +22,7 @@ fn request(orders: &SharedService, key: &str, body: &str) -> RequestBuilder {
 }
 
 async fn post(orders: &SharedService, key: &str, body: &str) -> Response {
-    send(request(orders, key, body)).await
+    send_repeating_503(request(orders, key, body)).await
 }
 
 async fn place(orders: &SharedService, key: &str, body: &Value) -> Response {
@@ -64,7 +64,7 @@ async fn a_replay_shows_the_order_as_it_is_now() {
         .as_str()
         .unwrap()
         .to_owned();
-    let cancelled = send(orders.post(&format!("/orders/{id}/cancel")))
+    let cancelled = send_repeating_503(orders.post(&format!("/orders/{id}/cancel")))
         .await
         .json();
     let again = place(&orders, &key, &body).await;

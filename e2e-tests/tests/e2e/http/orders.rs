@@ -36,20 +36,20 @@ fn time_of(order: &Value, field: &str) -> OffsetDateTime {
 }
 
 async fn get(orders: &SharedService, path: &str) -> Value {
-    let response = send(orders.get(path)).await;
+    let response = send_repeating_503(orders.get(path)).await;
     assert_eq!(response.status, 200, "{path} returned {response:?}");
     response.json()
 }
 
 async fn cancel(orders: &SharedService, id: &str) -> Response {
-    send(orders.post(&format!("/orders/{id}/cancel"))).await
+    send_repeating_503(orders.post(&format!("/orders/{id}/cancel"))).await
 }
 
 #[tokio::test]
 async fn a_placed_order_is_returned_in_full_and_found_at_its_location() {
     let orders = SharedService::order_service().await;
     let body = order_of(Uuid::new_v4());
-    let response = send(orders.post("/orders").json(&body)).await;
+    let response = send_repeating_503(orders.post("/orders").json(&body)).await;
     assert_eq!(response.status, 201, "{response:?}");
     assert_eq!(response.header("content-type"), Some("application/json"));
     assert_eq!(response.header("idempotency-replayed"), None);
@@ -203,9 +203,11 @@ async fn every_event_carries_its_requests_correlation_id_and_trace() {
         .post("/orders")
         .header("x-request-id", "placing")
         .header("traceparent", trace);
-    let order = send(place.json(&order_of(Uuid::new_v4()))).await.json();
+    let order = send_repeating_503(place.json(&order_of(Uuid::new_v4())))
+        .await
+        .json();
     let cancel = orders.post(&format!("/orders/{}/cancel", id_of(&order)));
-    let response = send(cancel.header("traceparent", "not a trace")).await;
+    let response = send_repeating_503(cancel.header("traceparent", "not a trace")).await;
     let generated = response.header("x-request-id").expect("one is generated");
 
     let headers = "SELECT headers FROM outbox_events WHERE aggregate_id = $1::text ORDER BY aggregate_sequence";
@@ -541,7 +543,7 @@ async fn a_request_without_a_waiting_client_is_written_at_most_once() {
             "half a write: {written:?}"
         );
         // Either way, a retry yields exactly one order.
-        let again = send(
+        let again = send_repeating_503(
             orders
                 .post("/orders")
                 .header("idempotency-key", &key)

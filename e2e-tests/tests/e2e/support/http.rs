@@ -6,12 +6,15 @@ use serde_json::{Value, json};
 use sqlx::{Connection, PgConnection};
 use test_support::http_client;
 pub use test_support::processes::{await_listening, start_without_broker};
-use test_support::requests::raw_request;
 pub use test_support::requests::{Response, connect, send, send_raw, try_send};
+use test_support::requests::{raw_request, send_repeating_503};
 use tokio::sync::OnceCell;
 use uuid::Uuid;
 
 /// A service without a broker, shared by all HTTP tests.
+///
+/// A request that needs the database may wait behind another test's burst until it gets 503, so send
+/// it with [`send_repeating_503`].
 pub struct SharedService {
     http: Client,
     service: &'static Service,
@@ -61,7 +64,7 @@ impl SharedService {
 
     /// Places an order, which must succeed.
     pub async fn place(&self, body: &Value) -> Value {
-        let response = send(self.post("/orders").json(body)).await;
+        let response = send_repeating_503(self.post("/orders").json(body)).await;
         assert_eq!(response.status, 201, "{response:?}");
         response.json()
     }
