@@ -264,8 +264,17 @@ async fn cancellations_that_wait_at_the_write_barrier_leave_room_for_new_orders(
 
     let http = http_client();
     let url = service.url(&format!("/orders/{}/cancel", order["id"].as_str().unwrap()));
-    let mut cancellations: JoinSet<Response> = (0..100).map(|_| send(http.post(&url))).collect();
-    let mut responses = vec![cancellations.join_next().await.unwrap().unwrap()];
+    let mut cancellations = JoinSet::new();
+    let mut responses = Vec::new();
+    // Eight cancellations may wait at the barrier, so the first response to nine shows that they do.
+    // The next 100 then need no database. If all came at once, a pause of the database would be
+    // enough to overload the service.
+    for burst in [9, 100] {
+        for _ in 0..burst {
+            cancellations.spawn(send(http.post(&url)));
+        }
+        responses.push(cancellations.join_next().await.unwrap().unwrap());
+    }
     let response = post(&service, Uuid::new_v4(), "meanwhile").await;
     assert_eq!(response.status, 201, "{response:?}");
 
