@@ -161,7 +161,10 @@ async fn a_trace_tells_a_failed_charge_from_its_retry_and_from_a_decline() {
         .payment_setting("OTEL_BSP_SCHEDULE_DELAY", "50")
         .start()
         .await;
-    pair.place(500, "EUR").await;
+    // One order at a time, because on a slow disk one handler could wait too long for a lock of the
+    // other, and its event would be parked.
+    let retried = pair.place(500, "EUR").await;
+    pair.await_status(retried.id, "paid").await;
     pair.place(402, "EUR").await;
 
     for (charge_outcome, charge_error, attempt_outcome, attempt_error) in [
