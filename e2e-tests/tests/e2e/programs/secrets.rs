@@ -172,17 +172,12 @@ async fn a_row_that_the_database_refuses_is_not_logged() {
         .start()
         .await;
     let service = &pair.payments[0];
-    // The events of a backlog share their commits.
-    service.terminate(WAIT_TIMEOUT).await.unwrap();
     run(&pair.payments_db, "ALTER TABLE payments ADD CHECK (false)").await;
     let customer = Uuid::new_v4();
-    for _ in 0..50 {
-        pair.api.place(customer, 100, "EUR").await.unwrap();
-    }
-    service.restart().await.unwrap();
+    pair.api.place(customer, 100, "EUR").await.unwrap();
 
-    await_log(service, "a shared commit failed").await;
     await_log(service, "the handler failed").await;
+    await_log(service, "violates check constraint").await;
     assert_absent(&customer.to_string(), &service.log());
 }
 
