@@ -313,7 +313,7 @@ async fn a_group_without_a_connection_fails_as_one_and_does_not_queue_again() {
     let options = database().await.connect_options().as_ref().clone();
     let db = PgPoolOptions::new()
         .max_connections(1)
-        .acquire_timeout(Duration::from_secs(3))
+        .acquire_timeout(Duration::from_secs(6))
         .connect_lazy_with(options);
     let connection = db.acquire().await.unwrap();
     let group = std::sync::Arc::new(GroupCommit::new(Outbox::new(db)));
@@ -321,8 +321,9 @@ async fn a_group_without_a_connection_fails_as_one_and_does_not_queue_again() {
         group.place_order(request(1, None)).await
     };
     let requests: JoinSet<_> = std::iter::repeat_n(group, 20).map(place).collect();
-    // An order that queued for the pool again would get this connection.
-    tokio::time::sleep(Duration::from_secs(4)).await;
+    // The group gives up after six seconds. An order that queued for the pool again would wait for
+    // six more, and would get this connection.
+    tokio::time::sleep(Duration::from_secs(9)).await;
     drop(connection);
     for result in requests.join_all().await {
         assert_eq!(result.unwrap_err().into_response().status(), 503);

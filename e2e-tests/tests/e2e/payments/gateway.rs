@@ -324,7 +324,10 @@ async fn the_error_page_of_a_proxy_declines_no_order() {
 #[tokio::test]
 async fn no_transaction_is_open_while_the_gateway_is_called() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
-    let pair = pair(gateway.url()).start().await;
+    let pair = pair(gateway.url())
+        .payment_setting("GATEWAY_TIMEOUT", "1m")
+        .start()
+        .await;
     let assert_no_transaction = async |calls: usize| {
         eventually(
             WAIT_TIMEOUT,
@@ -336,11 +339,11 @@ async fn no_transaction_is_open_while_the_gateway_is_called() {
         )
         .await;
         // A background task may be in a short transaction at any moment. One around the call would
-        // stay open until GATEWAY_TIMEOUT, which is longer than this wait.
+        // stay open until PostgreSQL ends it after 30 seconds, so this wait must be shorter.
         let open = "SELECT count(*) FROM pg_stat_activity
                     WHERE datname = current_database() AND state LIKE 'idle in transaction%'";
         eventually(
-            Duration::from_secs(2),
+            Duration::from_secs(15),
             "no transaction is open",
             async || {
                 let open: i64 = sqlx::query_scalar(open)
