@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 
 use e2e_tests::Pair;
 use serde_json::{Value, json};
-use test_support::await_rows;
 use test_support::outboxctl::{fits_80_columns, kinds, uuid};
 use test_support::things::run;
+use test_support::{await_rows, eventually};
 use uuid::Uuid;
 
+use crate::support::WAIT_TIMEOUT;
 use crate::support::orders::{
     allow_charges, await_processed, event_of, paid, publish_order_event, refuse_charges_of,
 };
@@ -80,8 +81,13 @@ async fn a_retried_dead_letter_takes_effect_and_its_successors_after_it() {
         fits_80_columns(&ctl.run(arguments).await.out);
     }
 
-    let log = pair.payments[0].log();
-    assert!(log.contains("outboxctl dead-letters retry"), "{log}");
+    eventually(WAIT_TIMEOUT, "the log names the command", async || {
+        let log = pair.payments[0].log();
+        log.contains("outboxctl dead-letters retry")
+            .then_some(())
+            .ok_or(log)
+    })
+    .await;
 
     allow_charges(&pair).await;
     let (dry, applied) = ctl

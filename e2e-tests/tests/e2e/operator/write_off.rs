@@ -47,6 +47,10 @@ async fn rows(pair: &Pair) -> Vec<String> {
 /// change a row. `details` is what the command must show.
 async fn assert_written_off_once_and_only_with_yes(pair: &Pair, payment: Uuid, details: &[&str]) {
     pair.payments[0].kill().await.unwrap();
+    // PostgreSQL still completes a commit that the service has sent just before it was killed.
+    let busy_sessions = "SELECT pid FROM pg_stat_activity
+        WHERE datname = current_database() AND application_name = 'payment-service' AND state <> 'idle'";
+    await_rows(&pair.payments_db, busy_sessions, &[]).await;
     let url = &pair.payments_url;
 
     let before = rows(pair).await;

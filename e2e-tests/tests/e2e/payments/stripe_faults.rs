@@ -12,8 +12,9 @@ use futures::{StreamExt, stream};
 use serde_json::json;
 use test_support::collector::Collector;
 use test_support::outboxctl::kinds;
+use test_support::requests::send;
 use test_support::rows::run;
-use test_support::{Postgres, await_rows, eventually, http_client};
+use test_support::{Postgres, await_count, await_rows, eventually, http_client};
 use uuid::Uuid;
 
 use super::money::audit_with;
@@ -152,20 +153,24 @@ async fn refused_webhooks_cause_one_warning_and_leave_the_service_healthy() {
         assert_eq!(sent.await.unwrap(), 400);
     }
 
-    let health = http_client()
-        .get(service.admin_url("/health/status"))
-        .send()
-        .await
-        .unwrap();
-    assert_eq!(health.status(), 200);
-    assert!(
-        !health
-            .text()
-            .await
-            .unwrap()
-            .to_lowercase()
-            .contains("webhook")
-    );
+    // A slow ping of the database may fail one check, but no response may mention the webhooks.
+    eventually(WAIT_TIMEOUT, "the service is healthy", async || {
+        let health = send(http_client().get(service.admin_url("/health/status"))).await;
+        assert!(
+            !health.body.to_lowercase().contains("webhook"),
+            "{health:?}"
+        );
+        (health.status == 200).then_some(()).ok_or(health)
+    })
+    .await;
+    // A process that ends does not wait long for a slow disk, so it could lose the warning.
+    eventually(WAIT_TIMEOUT, "the warning is logged", async || {
+        let log = service.log();
+        log.contains("GATEWAY_WEBHOOK_SECRET")
+            .then_some(())
+            .ok_or(log)
+    })
+    .await;
     // The log is complete only when the process has ended.
     service.terminate(WAIT_TIMEOUT).await.unwrap();
     let log = service.log();
@@ -515,7 +520,7 @@ async fn customers_who_pay_during_an_outage_keep_their_orders_although_look_ups_
     let pair = pair(&stripe).start().await;
     let orders = place_many(&pair, 40, NEEDS_AUTHENTICATION).await;
     let pending = "SELECT count(*) FROM payments WHERE status = 'pending'";
-    await_rows(&pair.payments_db, pending, &["40"]).await;
+    await_count(&pair.payments_db, pending, 40).await;
 
     pair.payments[0].terminate(WAIT_TIMEOUT).await.unwrap();
     for order in &orders {
@@ -525,7 +530,8 @@ async fn customers_who_pay_during_an_outage_keep_their_orders_although_look_ups_
                      UPDATE inbox_timeouts SET due_at = now()";
     run(&pair.payments_db, days_pass).await;
     pair.payments[0].restart().await.unwrap();
-    await_paid(&pair, "true", 40).await;
+    let paid = "SELECT count(*) FROM orders WHERE status = 'paid'";
+    await_count(&pair.orders_db, paid, 40).await;
     assert_settled(&pair, &stripe, &orders).await;
 }
 
