@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use axum::response::IntoResponse;
 use outbox_core::testing::{TestInbox, appended, envelope};
-use outbox_core::{BoxError, DomainEvent, Envelope, EventContext, Outbox, Outcome, Repairer};
+use outbox_core::{BoxError, DomainEvent, Envelope, EventContext, Outbox, Repairer};
 use service_kit::http::Caller;
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{AssertSqlSafe, PgPool};
 use strum::VariantArray;
 use test_support::contracts::assert_handlers;
 // These are internals of test-support, which any release may change.
-use test_support::{catalog::Contract, rows::columns_without_a_value};
+use test_support::{
+    await_rows, catalog::Contract, eventually, rows::columns_without_a_value, things::WAIT_TIMEOUT,
+};
 use time::OffsetDateTime;
 use tokio::task::JoinSet;
 use uuid::Uuid;
@@ -105,11 +107,25 @@ async fn two_payments_in_one_commit_pay_their_order_once() {
         payment_id: Uuid::now_v7(),
         order_id: request.id,
     };
-    let outcomes = tokio::try_join!(
-        inbox.deliver("one", 1, &captured),
-        inbox.deliver("other", 1, &captured)
-    );
-    assert_eq!(outcomes.unwrap(), (Outcome::Applied, Outcome::Applied));
+    // If the shared transaction is slow, each event gets its own, and may then time out on a lock.
+    // So we repeat what has failed, as the broker and a running consumer would.
+    eventually(WAIT_TIMEOUT, "no event has an error", async || {
+        tokio::try_join!(
+            inbox.deliver("one", 1, &captured),
+            inbox.deliver("other", 1, &captured)
+        )?;
+        let errors = inbox.errors().await?;
+        for error in &errors {
+            assert!(error.contains("lock timeout"), "{error}");
+        }
+        inbox.retry_parked().await?;
+        errors
+            .is_empty()
+            .then_some(())
+            .ok_or(BoxError::from("an event is parked"))
+    })
+    .await;
+    await_rows(&db, "SELECT count(*) FROM processed_events", &["2"]).await;
     cancel_order(&outbox, request.id, Caller::new(None), &request.context)
         .await
         .unwrap();

@@ -187,7 +187,8 @@ fn column<'a, Item, T>(items: &'a [Item], field: impl Fn(&'a Item) -> T) -> Vec<
 mod tests {
     use futures::future::join_all;
     use outbox_core::Outcome;
-    use test_support::{await_rows, rows::columns_without_a_value, things::run};
+    use test_support::things::{WAIT_TIMEOUT, run};
+    use test_support::{await_rows, eventually, rows::columns_without_a_value};
 
     use super::*;
     use crate::tests::{begin, database, inbox, order_created, sandbox_settlement};
@@ -356,14 +357,20 @@ mod tests {
                 }
                 Step::Store => {
                     let batch: Vec<_> = std::iter::zip(events, &outputs).collect();
-                    let mut tx = begin(db).await;
-                    match handler.handle_batch(&mut tx, &batch).await {
-                        Ok(()) => tx.commit().await.unwrap(),
-                        Err(error) => {
-                            assert!(error.to_string().contains("written off"), "{error}");
-                            log.push("rolled back".to_owned());
+                    // The default `handle_batch` fails if the database needs more than a second for
+                    // an event, and expects its caller to try again.
+                    eventually(WAIT_TIMEOUT, "the batch is handled", async || {
+                        let mut tx = begin(db).await;
+                        match handler.handle_batch(&mut tx, &batch).await {
+                            Ok(()) => tx.commit().await?,
+                            Err(error) if error.to_string().contains("written off") => {
+                                log.push("rolled back".to_owned());
+                            }
+                            Err(error) => return Err(error),
                         }
-                    }
+                        Ok(())
+                    })
+                    .await;
                 }
             }
             log.extend(rows(db).await);

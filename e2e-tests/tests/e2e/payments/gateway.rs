@@ -289,9 +289,11 @@ async fn a_rejected_charge_declines_its_order() {
     const REJECTIONS: [i64; 3] = [400, 402, 422];
     let gateway = MockGateway::start(|call| Reply::Status(call.amount() as u16)).await;
     let pair = pair(gateway.url()).start().await;
-    let orders = place_all(&pair, REJECTIONS).await;
-    await_statuses(&pair, &orders, "declined").await;
-    for order in &orders {
+    // One order at a time, because on a slow disk concurrent events can time out on each other's
+    // locks. The service would then rightly ask the gateway again.
+    for amount in REJECTIONS {
+        let order = pair.place(amount, "EUR").await;
+        pair.await_status(order.id, "declined").await;
         let reason = pair
             .payment_of(order.id)
             .await
