@@ -43,8 +43,8 @@ async fn a_service_waiting_for_its_database_exits_promptly() {
 
 #[tokio::test]
 async fn a_service_ends_within_its_grace_despite_open_connections() {
-    let grace = Duration::from_secs(2);
-    let (service, _) = start_without_broker(TEMPLATE, &[("SHUTDOWN_GRACE", "2s")]).await;
+    let grace = Duration::from_secs(12);
+    let (service, _) = start_without_broker(TEMPLATE, &[("SHUTDOWN_GRACE", "12s")]).await;
     let request = raw_put_parcel();
     let mut held = Vec::new();
     for sent in [0, 1, 40, request.len() - 1] {
@@ -60,7 +60,12 @@ async fn a_service_ends_within_its_grace_despite_open_connections() {
     assert!(kept.read(&mut [0; 1024]).await.unwrap() > 0);
 
     let took = time_to_exit(&service, Signal::TERM).await;
-    assert!(took < grace, "it took {took:?}\n{}", service.log_tail());
+    // Open requests get half of the grace. With the default grace, the service would end too early.
+    assert!(
+        (grace / 2..grace).contains(&took),
+        "it took {took:?}\n{}",
+        service.log_tail()
+    );
 }
 
 #[tokio::test]
