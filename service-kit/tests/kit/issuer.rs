@@ -14,7 +14,7 @@ use test_support::things::WAIT_TIMEOUT;
 use test_support::{FakeServer, Nats, Service, eventually, http_client};
 
 use crate::health::await_ready_gauge;
-use crate::{put_parcel, start_template};
+use crate::{LONG_DRAIN, put_parcel, start_template, stop_and_read_log};
 
 pub struct Issuer {
     url: String,
@@ -156,15 +156,14 @@ async fn good_tokens_that_a_wrong_setting_refuses_cause_one_warning_and_forged_t
         ("OIDC_ISSUER", &forger, 0),
     ] {
         let nats = Nats::start().await.unwrap();
-        let mistake = [(setting, "https://mistyped.example")];
-        let service = issuer.start_service(&nats, &mistake).await;
+        let mistake = (setting, "https://mistyped.example");
+        let service = issuer.start_service(&nats, &[mistake, LONG_DRAIN]).await;
         service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
         for _ in 0..5 {
             assert_eq!(put_status(&service, &signer.token(None, 0)).await, 401);
         }
 
-        service.terminate(WAIT_TIMEOUT).await.unwrap();
-        let log = service.log();
+        let log = stop_and_read_log(&service).await;
         let warning = format!("differs from {setting}");
         assert_eq!(log.matches(&warning).count(), warnings, "{log}");
     }

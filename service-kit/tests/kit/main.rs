@@ -22,6 +22,7 @@ mod shapes;
 mod shutdown;
 mod streams;
 
+use rustix::process::Signal;
 use serde_json::json;
 use test_support::things::WAIT_TIMEOUT;
 use test_support::{Nats, RequestBuilder, Service, TEMPLATE, eventually, new_database};
@@ -31,6 +32,9 @@ use uuid::Uuid;
 const PROGRAMS: [&str; 2] = [TEMPLATE, "outbox-relay"];
 
 const NOTES: &str = "notes-app";
+
+/// Keeps a service running after its first signal to stop.
+const LONG_DRAIN: (&str, &str) = ("SHUTDOWN_DRAIN", "1h");
 
 /// Starts the template on a new database.
 async fn start_template(nats: &Nats, settings: &[(&str, &str)]) -> Service {
@@ -60,6 +64,17 @@ async fn await_log_line(service: &Service, part: &str) -> String {
         line.map(str::to_owned).ok_or(service.log_tail())
     })
     .await
+}
+
+/// Tells a service to stop, and returns all that it has logged until then. Use this to count lines,
+/// because a line can still be in the log's queue after the response to its request.
+///
+/// Start the service with [`LONG_DRAIN`], because a process that exits waits only half a second for
+/// that queue.
+async fn stop_and_read_log(service: &Service) -> String {
+    service.signal(Signal::TERM).await.unwrap();
+    await_log_line(service, "the process stops").await;
+    service.log()
 }
 
 fn new_parcel_path() -> String {

@@ -7,7 +7,7 @@ use futures::future::join_all;
 use test_support::things::WAIT_TIMEOUT;
 use test_support::{Nats, Service, TEMPLATE, eventually, http_client};
 
-use crate::{put_parcel, start_template};
+use crate::{LONG_DRAIN, put_parcel, start_template, stop_and_read_log};
 
 /// Waits until `/health/status` fails with a reason that contains `line`, while parcels are taken.
 async fn await_unhealthy_reason(service: &Service, line: &str) {
@@ -232,17 +232,13 @@ async fn a_deploy_that_changes_the_stream_settings_publishes_and_warns_of_the_ra
             ..parcels_stream()
         };
         let before = jetstream.create_stream(config).await.unwrap();
-        let service = start_template(&nats, &settings).await;
+        let service = start_template(&nats, &[&settings[..], &[LONG_DRAIN]].concat()).await;
         service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
         let put = put_parcel(&http_client(), &service.url(""));
         assert_eq!(put.send().await.unwrap().status(), 201);
         the_parcel_is_published(&jetstream).await;
-        assert_eq!(
-            service.log().matches(text).count(),
-            lines,
-            "{}",
-            service.log()
-        );
+        let log = stop_and_read_log(&service).await;
+        assert_eq!(log.matches(text).count(), lines, "{log}");
         let after = before.get_info().await.unwrap();
         assert_eq!(after.config, before.cached_info().config);
     }))

@@ -122,17 +122,19 @@ pub async fn await_unhealthy(service: &Service, part: &str) {
     );
 }
 
-/// The service ends with exit code 2, and its last line names the setting and the reason.
+/// The service ends with exit code 2, and its error message names the setting and the reason.
 pub async fn assert_startup_error(service: &Service, reason: &str) {
     let ended = tokio::time::timeout(WAIT_TIMEOUT, service.wait_for_exit())
         .await
         .expect("it ends")
         .unwrap();
     let log = service.log();
-    let last = log.lines().last().unwrap_or_default();
+    // On a slow disk, lines from the log's queue can follow the message.
+    let prefix = format!("{}: DATABASE_URL: ", service.name());
+    let message = log.lines().find(|line| line.starts_with(&prefix));
     assert_eq!(ended.code(), Some(2), "{}", service.log_tail());
     assert!(
-        last.contains(": DATABASE_URL: ") && last.contains(reason),
+        message.is_some_and(|message| message.contains(reason)),
         "{}",
         service.log_tail()
     );
