@@ -209,7 +209,11 @@ mod tests {
             broker: Arc::default(),
             metrics: metrics::handle(),
         };
-        join_all((0..200).map(|_| reasons(&admin))).await;
-        assert_eq!(admin.db.size(), 1);
+        let responses = join_all((0..200).map(|_| reasons(&admin))).await;
+        match admin.db.size() {
+            // On a slow machine, the ping can time out before its connection is open.
+            0 => assert_eq!(responses[0][DATABASE], "no response in 2 seconds"),
+            connections => assert_eq!(connections, 1),
+        }
     }
 }

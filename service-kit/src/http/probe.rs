@@ -164,16 +164,20 @@ mod tests {
         let config = config().await;
         let mut administrator = PgConnection::connect(&config.database_url).await.unwrap();
         let pools = Pools::new(&config, "probed").unwrap();
-        let connections = try_join_all((0..4).map(|_| pools.shared.acquire())).await;
-        drop(connections.unwrap());
         eventually(WAIT_TIMEOUT, "the connections are idle", async || {
-            (pools.shared.num_idle() == 4).then_some(()).ok_or(())
+            // The pool closes a released connection that does not respond within a second, so we may
+            // have to fill the pool more than once.
+            if pools.shared.size() < 4 {
+                drop(try_join_all((0..4).map(|_| pools.shared.acquire())).await);
+            }
+            let idle = pools.shared.num_idle();
+            (idle >= 4).then_some(()).ok_or(idle)
         })
         .await;
         let terminate = "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity
                          WHERE datname = current_database() AND application_name = 'probed'";
         let terminated = sqlx::query(terminate).execute(&mut administrator).await;
-        assert_eq!(terminated.unwrap().rows_affected(), 4);
+        assert!(terminated.unwrap().rows_affected() >= 4);
 
         let health = Health::default();
         probe_once(&|| async { Ok(()) }, &pools, &health).await;

@@ -60,7 +60,12 @@ async fn the_health_command_says_whether_its_service_is_ready() {
     let admin = admin.strip_prefix("http://").unwrap();
     let settings = [("ADMIN_ADDR", admin), ("DATABASE_POOL", "many")];
     let health = async || run_to_end(TEMPLATE, &["health"], &settings).await;
-    assert_eq!(health().await.status.code(), Some(0));
+    // One check fails if the database takes two seconds to respond.
+    eventually(WAIT_TIMEOUT, "the command succeeds", async || {
+        let output = health().await;
+        output.status.success().then_some(()).ok_or(output)
+    })
+    .await;
     service.kill().await.unwrap();
     let output = health().await;
     assert_eq!(

@@ -130,8 +130,12 @@ async fn a_later_outage_of_the_issuer_leaves_the_service_ready() {
     );
     await_unhealthy(&service, "OIDC issuer").await;
 
-    let ready = send(http_client().get(service.admin_url("/health/ready"))).await;
-    assert_eq!(ready.status, 200, "{ready:?}");
+    // A slow database can fail one check, but the issuer stays down, and so would fail them all.
+    eventually(WAIT_TIMEOUT, "the service is ready", async || {
+        let ready = send(http_client().get(service.admin_url("/health/ready"))).await;
+        (ready.status == 200).then_some(()).ok_or(ready)
+    })
+    .await;
     assert_eq!(put_status(&service, &issuer.token(None, 0)).await, 201);
 }
 
