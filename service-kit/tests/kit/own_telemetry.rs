@@ -6,7 +6,7 @@ use futures::future::join_all;
 use outbox_core::Envelope;
 use serde_json::{Value, json};
 use test_support::collector::{Collector, Span};
-use test_support::requests::send;
+use test_support::requests::{send, send_repeating_503};
 use test_support::things::{WAIT_TIMEOUT, messages};
 use test_support::{Nats, Service, eventually, http_client};
 
@@ -41,7 +41,8 @@ async fn work_on_notes(service: &Service) -> Vec<Value> {
     join_all((0..NOTE_COUNT).map(async |note| {
         let url = service.url(&format!("/notes/{note}"));
         for request in [http.put(&url), http.get(&url)] {
-            let response = send(request.header("x-request-id", format!("request-{note}"))).await;
+            let request = request.header("x-request-id", format!("request-{note}"));
+            let response = send_repeating_503(request).await;
             assert_eq!(response.status, 200, "{response:?}");
         }
     }))
@@ -122,9 +123,11 @@ async fn each_span_is_a_child_of_its_request_or_event_and_each_line_names_its_tr
     let collector = Collector::start().await;
     let (service, _nats) = start_exporting(&collector, "info").await;
     for line in work_on_notes(&service).await {
+        // A request that was repeated has one line and one trace for each attempt.
         let is_of_line = |span: &Span| {
             span.attribute("note") == line["note"].as_str()
                 && span.attribute("place") == line["place"].as_str()
+                && line["trace_id"] == span.trace
         };
         let span = collector.await_span("work", is_of_line).await;
         let (_, name) = PLACES
@@ -139,7 +142,6 @@ async fn each_span_is_a_child_of_its_request_or_event_and_each_line_names_its_tr
         assert_eq!(parent.attributes["correlation_id"], correlation_id);
         assert_eq!(line["correlation_id"], correlation_id, "{line}");
         assert_eq!(line["event_id"].as_str(), parent.attribute("event_id"));
-        assert_eq!(line["trace_id"], span.trace, "{line}");
         assert_eq!(line["spans"], json!([line["span"]]), "ours are left out");
     }
     assert!(
