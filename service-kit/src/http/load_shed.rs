@@ -70,7 +70,7 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_burst_waits_and_overload_is_rejected_without_waiting() {
         let limit = LoadShed::new(1);
         let mut in_flight = join_all((0..IN_FLIGHT_PER_CONNECTION).map(|_| limit.admit())).await;

@@ -312,8 +312,13 @@ mod tests {
         assert!(response.ends_with("[16384, 3616]"), "{response}");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn clients_that_have_connected_before_the_shutdown_are_served() {
+        // A paused clock stands still while a blocking task runs, so a slow machine cannot use up
+        // `SHUTDOWN_LINGER`.
+        let (_running, ended) = std::sync::mpsc::channel::<()>();
+        tokio::task::spawn_blocking(move || ended.recv_timeout(60 * TIMEOUT));
+
         let shutdown = CancellationToken::new();
         let address = start(shutdown.clone()).await;
         let mut clients = Vec::new();
@@ -323,7 +328,7 @@ mod tests {
         shutdown.cancel();
         for client in &mut clients {
             client
-                .write_all(b"GET / HTTP/1.1\r\nhost: test\r\n\r\n")
+                .write_all(b"GET / HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n")
                 .await
                 .unwrap();
         }
