@@ -12,6 +12,7 @@ mod leases;
 mod order;
 mod plans;
 mod releases;
+mod slow_statements;
 mod subscriptions;
 mod timeouts;
 mod transactions;

@@ -31,7 +31,7 @@ const TRANSACTIONS: &str = "SELECT count(DISTINCT xmin::text) FROM processed_eve
 
 /// The statements that the event's handler runs.
 #[derive(Serialize, Deserialize)]
-struct Sql(String);
+pub struct Sql(pub String);
 
 impl DomainEvent for Sql {
     const AGGREGATE: &'static str = "thing";
@@ -72,11 +72,11 @@ impl Handler<SqlAndAppend> for RunSql {
     }
 }
 
-fn handlers(transactions: Transactions) -> Handlers {
+pub fn handlers(transactions: Transactions) -> Handlers {
     transactions.apply_to(Handlers::new().on::<Sql>(RunSql).on::<SqlAndAppend>(RunSql))
 }
 
-fn event(key: impl ToString, sequence: i64, data: impl DomainEvent + Serialize) -> WireMessage {
+pub fn event(key: impl ToString, sequence: i64, data: impl DomainEvent + Serialize) -> WireMessage {
     let envelope = envelope(key, sequence, &data).unwrap();
     envelope.to_message("things").unwrap()
 }

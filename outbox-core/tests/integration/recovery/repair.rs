@@ -158,6 +158,20 @@ async fn two_instances_repair_each_event_once_and_in_order_despite_a_bad_aggrega
 }
 
 #[tokio::test]
+async fn a_repairers_statement_has_a_timeout_although_the_pool_has_none() {
+    let (fixture, outbox) = after_losing(&["lost"]).await;
+    let note_timeout =
+        "ALTER TABLE repairs ADD setting text DEFAULT current_setting('statement_timeout')";
+    run(&fixture.db, note_timeout).await;
+
+    let service = runtime(&fixture, &outbox, LossScope::Aggregates).with_repairer(Notes::default());
+    let running = Running::start(service);
+
+    await_rows(&fixture.db, "SELECT setting FROM repairs", &["30s", "30s"]).await;
+    running.stop().await;
+}
+
+#[tokio::test]
 async fn a_separate_relay_keeps_the_barrier_closed_until_the_service_has_tried_its_repairs() {
     let (fixture, outbox) = after_losing(&["lost"]).await;
     // The service has recorded this at its last start.
