@@ -216,8 +216,9 @@ mod api {
             (second, "", StatusCode::UNPROCESSABLE_ENTITY),
             (second, "A-2", StatusCode::CREATED),
         ] {
-            let response = put(&stack.service, id, reference).send().await.unwrap();
-            assert_eq!(response.status(), expected, "{id} {reference:?}");
+            let request = put(&stack.service, id, reference);
+            let (status, _) = stack.send_for_status(request).await;
+            assert_eq!(status, expected, "{id} {reference:?}");
         }
     }
 
