@@ -15,7 +15,7 @@ use outbox_core::{
 };
 use serde::{Deserialize, Serialize};
 use sqlx::PgPool;
-use test_support::things::{WAIT_TIMEOUT, database, run};
+use test_support::things::{WAIT_TIMEOUT, database, run, send_bursts_until};
 use test_support::{Postgres, eventually, new_database};
 
 static LOG: Mutex<Vec<u8>> = Mutex::new(Vec::new());
@@ -150,17 +150,35 @@ impl Application {
         .await;
     }
 
-    /// Waits until this many events have taken effect, and asserts that some shared a transaction.
-    async fn await_applied_together(&self, count: i64) {
-        let transactions = eventually(WAIT_TIMEOUT, "all events are applied", async || {
+    /// Lets `deliver` send bursts of 30 events until some events have shared a transaction. Returns
+    /// all events, once they have taken effect.
+    async fn apply_together(
+        &self,
+        event: impl Fn(i64) -> Envelope,
+        deliver: impl AsyncFn(&Self, &[Envelope]),
+    ) -> Vec<Envelope> {
+        let mut all = Vec::new();
+        send_bursts_until("events share a transaction", 30, async |numbers| {
+            let total = *numbers.end();
+            let events = Vec::from_iter(numbers.map(&event));
+            deliver(self, &events).await;
+            all.extend(events);
+            self.await_applied(total).await < total
+        })
+        .await;
+        all
+    }
+
+    /// Waits until this many events have taken effect, and returns the number of their transactions.
+    async fn await_applied(&self, count: i64) -> i64 {
+        eventually(WAIT_TIMEOUT, "all events are applied", async || {
             self.consumer.deliver_parked().await.unwrap();
             let sql = "SELECT count(*), count(DISTINCT xmin::text) FROM processed_events";
             let (applied, transactions): (i64, i64) =
                 sqlx::query_as(sql).fetch_one(&self.db).await.unwrap();
             (applied == count).then_some(transactions).ok_or(applied)
         })
-        .await;
-        assert!(transactions < count, "no events shared a transaction");
+        .await
     }
 }
 
@@ -175,37 +193,42 @@ async fn events_in_their_own_transactions_log_their_own_ids() {
 #[tokio::test]
 async fn events_in_a_shared_transaction_log_their_own_ids() {
     let application = Application::sharing(OneByOne).await;
-    let events = Vec::from_iter((0..30).map(|note| edit(&format!("shared{note}"), 1)));
-    application.deliver(&events).await;
-    application.await_applied_together(30).await;
+    let event = |note| edit(&format!("shared{note}"), 1);
+    let events = application
+        .apply_together(event, Application::deliver)
+        .await;
     assert_own_ids(&events);
 }
 
 #[tokio::test]
 async fn events_in_an_aggregate_batch_log_their_own_ids() {
     let application = Application::sharing(OneByOne).await;
-    let events = Vec::from_iter((1..=30).map(|sequence| edit("busy", sequence)));
-    application.deliver(&events).await;
-    application.await_applied_together(30).await;
+    let event = |sequence| edit("busy", sequence);
+    let events = application
+        .apply_together(event, Application::deliver)
+        .await;
     assert_own_ids(&events);
 }
 
 #[tokio::test]
 async fn events_that_were_parked_behind_a_gap_log_their_own_ids() {
     let application = Application::sharing(OneByOne).await;
-    let events = Vec::from_iter((1..=30).map(|sequence| edit("gap", sequence)));
-    application.deliver(&events[1..]).await;
-    application.deliver(&events[..1]).await;
-    application.await_applied_together(30).await;
+    let event = |sequence| edit("gap", sequence);
+    let first_comes_last = async |application: &Application, events: &[Envelope]| {
+        application.deliver(&events[1..]).await;
+        application.deliver(&events[..1]).await;
+    };
+    let events = application.apply_together(event, first_comes_last).await;
     assert_own_ids(&events);
 }
 
 #[tokio::test]
 async fn a_function_for_several_events_logs_the_ids_of_none() {
     let application = Application::sharing(AllAtOnce).await;
-    let events = Vec::from_iter((0..30).map(|note| edit(&format!("batch{note}"), 1)));
-    application.deliver(&events).await;
-    application.await_applied_together(30).await;
+    let event = |note| edit(&format!("batch{note}"), 1);
+    application
+        .apply_together(event, Application::deliver)
+        .await;
     assert_logged("", "handling a batch");
 }
 

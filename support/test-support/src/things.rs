@@ -364,6 +364,27 @@ pub async fn run(db: &PgPool, sql: &str) {
         .unwrap_or_else(|error| panic!("{sql}: {error}"));
 }
 
+/// Sends bursts of `size` new events until `burst` returns true, and panics if five are not enough.
+/// `burst` gets the numbers of its events, such as `1..=30` and then `31..=60`.
+///
+/// Use this if your test needs events that have shared a transaction. The consumer gives a shared
+/// transaction up after a second, so on a slow disk all events of one burst may commit alone.
+pub async fn send_bursts_until(
+    what: &str,
+    size: i64,
+    mut burst: impl AsyncFnMut(RangeInclusive<i64>) -> bool,
+) {
+    const MAX_BURSTS: i64 = 5;
+    for earlier in 0..MAX_BURSTS {
+        if burst(earlier * size + 1..=(earlier + 1) * size).await {
+            return;
+        }
+        // After a failure, no aggregate batch starts for a second.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    panic!("{what}: not in {MAX_BURSTS} bursts");
+}
+
 /// Counts the deliveries that match `condition`.
 pub async fn count(db: &PgPool, condition: &'static str) -> i64 {
     let sql = format!("SELECT count(*) FROM outbox_deliveries WHERE {condition}");

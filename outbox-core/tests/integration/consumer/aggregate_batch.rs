@@ -9,6 +9,7 @@ use outbox_core::nats::WireMessage;
 use outbox_core::{
     ExternalHandler, Handler, HandlerError, Handlers, Outbox, Received, Transaction,
 };
+use test_support::things::send_bursts_until;
 use uuid::Uuid;
 
 use crate::support::{Inbox, Instruction, Recorder, Transactions, message, retry_until_applied};
@@ -46,28 +47,45 @@ async fn count(inbox: &Inbox, sql: &'static str) -> i64 {
     sqlx::query_scalar(sql).fetch_one(&inbox.db).await.unwrap()
 }
 
-const TRANSACTIONS: &str = "SELECT count(DISTINCT xmin::text) FROM effects";
+/// Counts the transactions in which the events of this aggregate have taken effect.
+async fn transactions_of(inbox: &Inbox, aggregate: Uuid) -> i64 {
+    let query = sqlx::query_scalar(
+        "SELECT count(DISTINCT xmin::text) FROM effects WHERE aggregate_id = $1",
+    );
+    query.bind(aggregate).fetch_one(&inbox.db).await.unwrap()
+}
 
 #[tokio::test]
 async fn consecutive_events_share_transactions_and_take_effect_once() {
     let inbox = Inbox::new().await;
     let consumer = local_consumer(&inbox);
     let id = Uuid::now_v7();
-    let events = messages(id, 1..=60);
-    consumer.deliver(&events).await.unwrap();
-    retry_until_applied(&inbox, &consumer, id, &Vec::from_iter(1..=60)).await;
-    assert!(count(&inbox, TRANSACTIONS).await < 60);
+    let mut last = 0;
+    send_bursts_until("events share a transaction", 60, async |sequences| {
+        last = *sequences.end();
+        let events = messages(id, sequences);
+        consumer.deliver(&events).await.unwrap();
+        retry_until_applied(&inbox, &consumer, id, &Vec::from_iter(1..=last)).await;
+        assert_eq!(consumer.deliver(&events).await.unwrap(), [Duplicate; 60]);
+        transactions_of(&inbox, id).await < last
+    })
+    .await;
     assert_eq!(
         count(&inbox, "SELECT count(*) FROM processed_events").await,
-        60
+        last
     );
-    assert_eq!(consumer.deliver(&events).await.unwrap(), [Duplicate; 60]);
     assert_eq!(
-        consumer.deliver(&[message(id, 30, "apply")]).await.unwrap(),
+        consumer
+            .deliver(&[message(id, last - 30, "apply")])
+            .await
+            .unwrap(),
         [Dead]
     );
     assert_eq!(
-        consumer.deliver(&[message(id, 61, "apply")]).await.unwrap(),
+        consumer
+            .deliver(&[message(id, last + 1, "apply")])
+            .await
+            .unwrap(),
         [Applied]
     );
 }
@@ -79,7 +97,7 @@ async fn events_with_an_external_call_get_a_transaction_each() {
     let id = Uuid::now_v7();
     consumer.deliver(&messages(id, 1..=20)).await.unwrap();
     retry_until_applied(&inbox, &consumer, id, &Vec::from_iter(1..=20)).await;
-    assert_eq!(count(&inbox, TRANSACTIONS).await, 20);
+    assert_eq!(transactions_of(&inbox, id).await, 20);
 }
 
 #[tokio::test]
@@ -109,13 +127,16 @@ async fn a_bad_event_in_a_batch_holds_back_only_the_later_ones() {
 async fn parked_events_form_a_batch_up_to_the_next_gap() {
     let inbox = Inbox::new().await;
     let consumer = local_consumer(&inbox);
-    let id = Uuid::now_v7();
-    for sequences in [2..=40, 42..=43, 1..=1] {
-        consumer.deliver(&messages(id, sequences)).await.unwrap();
-    }
-    retry_until_applied(&inbox, &consumer, id, &Vec::from_iter(1..=40)).await;
-    assert!(count(&inbox, TRANSACTIONS).await < 40);
-    assert_eq!(count(&inbox, "SELECT count(*) FROM parked_events").await, 2);
+    send_bursts_until("parked events share a transaction", 40, async |_| {
+        let id = Uuid::now_v7();
+        for sequences in [2..=40, 42..=43, 1..=1] {
+            consumer.deliver(&messages(id, sequences)).await.unwrap();
+        }
+        retry_until_applied(&inbox, &consumer, id, &Vec::from_iter(1..=40)).await;
+        assert_eq!(inbox.parked(id).await.len(), 2);
+        transactions_of(&inbox, id).await < 40
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -2,6 +2,7 @@
 //! transaction of its own. The tests of a burst also run with shared transactions, to prove that
 //! their burst would show the fault.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use outbox_core::Outcome::{Applied, Parked};
@@ -17,7 +18,7 @@ use outbox_core::{
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use sqlx::{AssertSqlSafe, Executor, PgPool};
-use test_support::things::{ThingHappened, WAIT_TIMEOUT, broker, context, run};
+use test_support::things::{ThingHappened, WAIT_TIMEOUT, broker, context, run, send_bursts_until};
 use test_support::{Nats, await_count, await_rows, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -26,6 +27,9 @@ use crate::support::Transactions::{self, Own, Shared};
 use crate::support::{Inbox, lengthen_lock_timeouts, message, test_with_both_choices};
 
 const BURST: i64 = 200;
+
+/// The numbers of the events in one burst, such as `201..=400`.
+type Numbers = RangeInclusive<i64>;
 
 const TRANSACTIONS: &str = "SELECT count(DISTINCT xmin::text) FROM processed_events";
 
@@ -110,15 +114,16 @@ impl Application {
         }
     }
 
-    /// Delivers the events with the numbers from 1 to [`BURST`] at once.
-    async fn deliver_burst(&self, event: impl Fn(i64) -> WireMessage) {
-        let events = Vec::from_iter((1..=BURST).map(event));
+    /// Delivers the events with these numbers at once.
+    async fn deliver_burst(&self, numbers: Numbers, event: impl Fn(i64) -> WireMessage) {
+        let events = Vec::from_iter(numbers.map(event));
         self.consumer.deliver(&events).await.unwrap();
     }
 
     /// Also waits until all have taken effect, because a slow machine parks some of them.
-    async fn apply_burst(&self, event: impl Fn(i64) -> WireMessage) {
-        self.deliver_burst(event).await;
+    async fn apply_burst(&self, numbers: Numbers, event: impl Fn(i64) -> WireMessage) {
+        let total = *numbers.end();
+        self.deliver_burst(numbers, event).await;
         let deliver_parked = async {
             loop {
                 if self.consumer.deliver_parked().await.unwrap() == 0 {
@@ -127,7 +132,7 @@ impl Application {
             }
         };
         tokio::select! {
-            () = await_count(&self.db, "SELECT count(*) FROM processed_events", BURST) => {}
+            () = await_count(&self.db, "SELECT count(*) FROM processed_events", total) => {}
             () = deliver_parked => {}
         }
     }
@@ -136,12 +141,25 @@ impl Application {
         sqlx::query_scalar(sql).fetch_one(&self.db).await.unwrap()
     }
 
-    /// Asserts that `sql` counts wrong rows if the events have shared transactions, and only then.
-    async fn assert_wrong_only_if_shared(&self, transactions: Transactions, sql: &'static str) {
-        let wrong_rows = self.count(sql).await;
+    /// Asserts that `sql` counts wrong rows after a burst with shared transactions, and only then.
+    async fn assert_wrong_only_if_shared(
+        &self,
+        transactions: Transactions,
+        sql: &'static str,
+        burst: impl AsyncFn(Numbers),
+    ) {
         match transactions {
-            Own => assert_eq!(wrong_rows, 0),
-            Shared => assert_ne!(wrong_rows, 0, "this burst cannot show the fault"),
+            Own => {
+                burst(1..=BURST).await;
+                assert_eq!(self.count(sql).await, 0);
+            }
+            Shared => {
+                send_bursts_until("a burst shows the fault", BURST, async |numbers| {
+                    burst(numbers).await;
+                    self.count(sql).await > 0
+                })
+                .await;
+            }
         }
     }
 
@@ -179,11 +197,11 @@ async fn a_policy_refuses_an_event_that_sets_no_tenant(transactions: Transaction
             event(number, 1, SqlAndAppend(insert))
         }
     };
-    application.deliver_burst(note).await;
+    let burst = async |numbers| application.deliver_burst(numbers, note).await;
 
     let wrong = "SELECT count(*) FROM notes WHERE tenant <> number::text";
     application
-        .assert_wrong_only_if_shared(transactions, wrong)
+        .assert_wrong_only_if_shared(transactions, wrong, burst)
         .await;
     if let Own = transactions {
         let refused =
@@ -216,9 +234,9 @@ test_with_both_choices!(an_event_does_not_inherit_the_user_of_another_aggregate)
 async fn an_event_does_not_inherit_the_user_of_another_aggregate(transactions: Transactions) {
     let application = Application::new(transactions, NOTES_WITH_AUTHOR).await;
     let note = |number| event(number, 1, note_with_author_if_even(number));
-    application.apply_burst(note).await;
+    let burst = async |numbers| application.apply_burst(numbers, note).await;
     application
-        .assert_wrong_only_if_shared(transactions, WRONG_AUTHORS)
+        .assert_wrong_only_if_shared(transactions, WRONG_AUTHORS, burst)
         .await;
 }
 
@@ -226,38 +244,43 @@ test_with_both_choices!(an_event_does_not_inherit_the_user_of_its_predecessor);
 async fn an_event_does_not_inherit_the_user_of_its_predecessor(transactions: Transactions) {
     let application = Application::new(transactions, NOTES_WITH_AUTHOR).await;
     let note = |number| event("busy", number, note_with_author_if_even(number));
-    application.apply_burst(note).await;
+    let burst = async |numbers| application.apply_burst(numbers, note).await;
     application
-        .assert_wrong_only_if_shared(transactions, WRONG_AUTHORS)
+        .assert_wrong_only_if_shared(transactions, WRONG_AUTHORS, burst)
         .await;
 }
 
 test_with_both_choices!(a_timeout_does_not_inherit_the_user_of_another_timeout);
 async fn a_timeout_does_not_inherit_the_user_of_another_timeout(transactions: Transactions) {
     let application = Application::new(transactions, NOTES_WITH_AUTHOR).await;
-    let outbox = application.outbox.clone();
-    let mut tx = outbox.begin(&context()).await.unwrap();
-    for number in 1..=BURST {
-        let note = note_with_author_if_even(number);
-        timeouts::schedule(&mut tx, number, Duration::ZERO, &note)
-            .await
-            .unwrap();
-    }
-    tx.commit().await.unwrap();
-
-    let dispatcher =
-        Dispatcher::new(outbox, handlers(transactions), ConsumerConfig::default()).unwrap();
-    eventually(WAIT_TIMEOUT, "all timeouts take effect", async || {
-        dispatcher.run_once().await.unwrap();
-        match application.count("SELECT count(*) FROM notes").await {
-            BURST => Ok(()),
-            notes => Err(notes),
+    let outbox = &application.outbox;
+    let dispatcher = Dispatcher::new(
+        outbox.clone(),
+        handlers(transactions),
+        ConsumerConfig::default(),
+    )
+    .unwrap();
+    let burst = async |numbers: Numbers| {
+        let total = *numbers.end();
+        let mut tx = outbox.begin(&context()).await.unwrap();
+        for number in numbers {
+            let note = note_with_author_if_even(number);
+            timeouts::schedule(&mut tx, number, Duration::ZERO, &note)
+                .await
+                .unwrap();
         }
-    })
-    .await;
+        tx.commit().await.unwrap();
+
+        eventually(WAIT_TIMEOUT, "all timeouts take effect", async || {
+            dispatcher.run_once().await.unwrap();
+            let notes = application.count("SELECT count(*) FROM notes").await;
+            (notes == total).then_some(()).ok_or(notes)
+        })
+        .await;
+    };
 
     application
-        .assert_wrong_only_if_shared(transactions, WRONG_AUTHORS)
+        .assert_wrong_only_if_shared(transactions, WRONG_AUTHORS, burst)
         .await;
 }
 
@@ -272,10 +295,10 @@ async fn a_deferred_trigger_sees_the_user_of_its_own_event(transactions: Transac
             FOR EACH ROW EXECUTE FUNCTION record()";
     let application = Application::new(transactions, schema).await;
     let note = |number| event(number, 1, note_with_author(number));
-    application.apply_burst(note).await;
+    let burst = async |numbers| application.apply_burst(numbers, note).await;
     let wrong = "SELECT count(*) FROM history WHERE author <> number::text";
     application
-        .assert_wrong_only_if_shared(transactions, wrong)
+        .assert_wrong_only_if_shared(transactions, wrong, burst)
         .await;
 }
 
@@ -287,10 +310,10 @@ async fn a_temporary_table_is_empty_for_each_event(transactions: Transactions) {
         INSERT INTO amounts VALUES (10);
         INSERT INTO totals SELECT sum(amount) FROM amounts";
     let total = |number| event(number, 1, Sql(add_up.to_owned()));
-    application.apply_burst(total).await;
+    let burst = async |numbers| application.apply_burst(numbers, total).await;
     let wrong = "SELECT count(*) FROM totals WHERE total <> 10";
     application
-        .assert_wrong_only_if_shared(transactions, wrong)
+        .assert_wrong_only_if_shared(transactions, wrong, burst)
         .await;
 }
 
@@ -298,11 +321,17 @@ test_with_both_choices!(events_share_transactions_only_if_the_application_asks);
 async fn events_share_transactions_only_if_the_application_asks(transactions: Transactions) {
     let application = Application::new(transactions, NOTES_WITH_AUTHOR).await;
     let note = |number| event(number, 1, note_with_author(number));
-    application.apply_burst(note).await;
-    let count = application.count(TRANSACTIONS).await;
+    let transactions_of = async |numbers| {
+        let before = application.count(TRANSACTIONS).await;
+        application.apply_burst(numbers, note).await;
+        application.count(TRANSACTIONS).await - before
+    };
     match transactions {
-        Own => assert_eq!(count, BURST),
-        Shared => assert!(count < BURST / 2, "{count} transactions"),
+        Own => assert_eq!(transactions_of(1..=BURST).await, BURST),
+        Shared => {
+            let is_shared = async |numbers| transactions_of(numbers).await < BURST / 2;
+            send_bursts_until("most events of a burst share", BURST, is_shared).await;
+        }
     }
 }
 
@@ -313,7 +342,7 @@ async fn events_without_a_handler_share_transactions_only_with_each_other() {
         0 => event(number, 1, note_with_author(number)),
         _ => message(Uuid::now_v7(), 1, "no handler has this type"),
     };
-    application.apply_burst(mixed).await;
+    application.apply_burst(1..=BURST, mixed).await;
 
     let only_skipped = "
         SELECT DISTINCT bool_and(is_skipped) FROM processed_events GROUP BY xmin::text HAVING count(*) > 1";
