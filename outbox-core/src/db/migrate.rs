@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use sqlx::migrate::{Migrate, MigrateError, Migration, Migrator};
 use sqlx::{AssertSqlSafe, Connection, PgConnection, PgPool};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::db::pooler::is_direct;
 use crate::db::preflight::{SetupError, preflight};
@@ -100,12 +100,13 @@ pub fn migrations() -> Migrator {
 /// `no-transaction` and `db` leads to a pooler. You also get that error if such a migration fails,
 /// because somebody must remove what it has left behind before it may run again.
 pub async fn run_migrations(db: &PgPool, migrations: &Migrator) -> Result<(), SetupError> {
+    let deadline = Instant::now() + MIGRATION_TIMEOUT;
     let run_all = async {
         // The pool does not get this connection back, because a migration may have changed its
         // settings.
         let mut connection = db.acquire().await?.detach();
         loop {
-            match run_next(&mut connection, migrations).await {
+            match run_next(&mut connection, migrations, deadline).await {
                 Ok(true) => {}
                 Ok(false) => return Ok(connection.close().await?),
                 Err(error) if is_lock_conflict(&error) => {
@@ -122,7 +123,11 @@ pub async fn run_migrations(db: &PgPool, migrations: &Migrator) -> Result<(), Se
 }
 
 /// Runs the first pending migration. Returns false if there is none.
-async fn run_next(connection: &mut PgConnection, all: &Migrator) -> Result<bool, SetupError> {
+async fn run_next(
+    connection: &mut PgConnection,
+    all: &Migrator,
+    deadline: Instant,
+) -> Result<bool, SetupError> {
     let mut tx = connection.begin().await?;
     sqlx::raw_sql(AssertSqlSafe(set_all("SET LOCAL") + LOCK))
         .execute(&mut *tx)
@@ -134,7 +139,7 @@ async fn run_next(connection: &mut PgConnection, all: &Migrator) -> Result<bool,
 
     if next.no_tx {
         tx.rollback().await?;
-        run_without_transaction(connection, all, next).await?;
+        run_without_transaction(connection, all, next, deadline).await?;
         return Ok(true);
     }
     // sqlx's migrator would try to create its table before each migration, and the application's log
@@ -158,6 +163,7 @@ async fn run_without_transaction(
     connection: &mut PgConnection,
     all: &Migrator,
     migration: &Migration,
+    deadline: Instant,
 ) -> Result<(), SetupError> {
     if !is_direct(&mut *connection).await? {
         return Err(SetupError::Unsupported(format!(
@@ -183,15 +189,17 @@ async fn run_without_transaction(
     migrator.dangerous_set_table_name(all.table_name.clone());
     migrator.set_ignore_missing(true);
     migrator.set_locking(false);
-    // Neither `run_migrations` nor a starting service tries again after `Unsupported`.
-    migrator.run_direct(None, connection, false).await.map_err(|error| {
-        SetupError::Unsupported(format!(
-            "the migration {} has failed outside a transaction, so remove what it has left behind, such as an invalid \
-             index, before you migrate again: {}",
-            name(migration),
-            error_chain(&error)
-        ))
-    })
+    let cause = match timeout_at(deadline, migrator.run_direct(None, connection, false)).await {
+        Ok(Ok(())) => return Ok(()),
+        Ok(Err(error)) => error_chain(&error),
+        Err(_elapsed) => format!("the migrations took more than {MIGRATION_TIMEOUT:?}"),
+    };
+    // A starting service would try again after any other kind of error, including a timeout.
+    Err(SetupError::Unsupported(format!(
+        "the migration {} has failed outside a transaction, so remove what it has left behind, such as an invalid \
+         index, before you migrate again: {cause}",
+        name(migration)
+    )))
 }
 
 /// Takes the lock for migrations without a transaction, until the connection closes. Returns false

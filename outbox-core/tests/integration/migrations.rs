@@ -1,5 +1,7 @@
 //! An application's migrations, on a database that is in use.
 
+use std::time::Duration;
+
 use futures::future::try_join_all;
 use outbox_core::SetupError;
 use outbox_core::db::{check_migrations, run_migrations};
@@ -141,4 +143,28 @@ async fn a_migration_without_a_transaction_is_not_repeated_after_a_deadlock() {
     assert!(error.to_string().contains("deadlock_detected"), "{error}");
     await_rows(&db, "SELECT last_value FROM runs", &["1"]).await;
     await_rows(&db, "SELECT version FROM _sqlx_migrations", &[]).await;
+}
+
+#[tokio::test]
+async fn a_migration_without_a_transaction_that_runs_out_of_time_fails_for_good() {
+    let db = database(Postgres::shared().await.unwrap()).await;
+    run(&db, "CREATE TABLE orders (id int)").await;
+    let mut request = db.begin().await.unwrap();
+    request
+        .execute("INSERT INTO orders VALUES (1)")
+        .await
+        .unwrap();
+    let migrator = migrator(BUILD_INDEX);
+
+    let (result, ()) = tokio::join!(run_migrations(&db, &migrator), async {
+        await_rows(&db, INDEX_IS_VALID, &["f"]).await;
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_mins(16)).await;
+        tokio::time::resume();
+    });
+
+    assert!(
+        matches!(result, Err(SetupError::Unsupported(_))),
+        "{result:?}"
+    );
 }
