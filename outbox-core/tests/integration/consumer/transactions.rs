@@ -18,8 +18,8 @@ use outbox_core::{
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use sqlx::{AssertSqlSafe, Executor, PgPool};
-use test_support::things::{ThingHappened, WAIT_TIMEOUT, broker, context, run, send_bursts_until};
-use test_support::{Nats, await_count, await_rows, eventually};
+use test_support::things::{ThingHappened, broker, context, run, send_bursts_until};
+use test_support::{Nats, await_count, await_rows};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -124,16 +124,22 @@ impl Application {
     async fn apply_burst(&self, numbers: Numbers, event: impl Fn(i64) -> WireMessage) {
         let total = *numbers.end();
         self.deliver_burst(numbers, event).await;
-        let deliver_parked = async {
+        let step = async || self.consumer.deliver_parked().await.unwrap();
+        self.step_until_applied(total, step).await;
+    }
+
+    /// Repeats `step`, which returns how many events it has processed, until `total` have taken effect.
+    async fn step_until_applied(&self, total: i64, step: impl AsyncFn() -> usize) {
+        let repeat = async {
             loop {
-                if self.consumer.deliver_parked().await.unwrap() == 0 {
+                if step().await == 0 {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
             }
         };
         tokio::select! {
             () = await_count(&self.db, "SELECT count(*) FROM processed_events", total) => {}
-            () = deliver_parked => {}
+            () = repeat => {}
         }
     }
 
@@ -271,12 +277,9 @@ async fn a_timeout_does_not_inherit_the_user_of_another_timeout(transactions: Tr
         }
         tx.commit().await.unwrap();
 
-        eventually(WAIT_TIMEOUT, "all timeouts take effect", async || {
-            dispatcher.run_once().await.unwrap();
-            let notes = application.count("SELECT count(*) FROM notes").await;
-            (notes == total).then_some(()).ok_or(notes)
-        })
-        .await;
+        let step = async || dispatcher.run_once().await.unwrap();
+        application.step_until_applied(total, step).await;
+        assert_eq!(application.count("SELECT count(*) FROM notes").await, total);
     };
 
     application
