@@ -330,6 +330,10 @@ async fn long_work_extends_its_ack_deadline() {
         1,
         "it was not delivered to the other instance"
     );
+    // A redelivery to the same instance would cause no second call, so we ask the broker too.
+    let stream = outbox.jetstream.get_stream(&outbox.name.name).await;
+    let durable = stream.unwrap().consumer_info("test-service").await.unwrap();
+    assert_eq!(durable.delivered.consumer_sequence, 1);
 }
 
 #[tokio::test]
