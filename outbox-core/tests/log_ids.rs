@@ -42,9 +42,13 @@ fn capture_log() {
         .try_init();
 }
 
+fn captured_log() -> String {
+    String::from_utf8(LOG.lock().unwrap().clone()).unwrap()
+}
+
 /// Asserts that each line with this message is within exactly these spans.
 fn assert_logged(spans: &str, message: &str) {
-    let log = String::from_utf8(LOG.lock().unwrap().clone()).unwrap();
+    let log = captured_log();
     assert!(log.contains(message), "{message} is not in\n{log}");
     for line in log.lines().filter(|line| line.contains(message)) {
         assert_eq!(line, format!(" INFO {spans}log_ids: {message}"));
@@ -254,14 +258,18 @@ async fn a_shared_commit_does_not_log_a_row_that_the_database_refuses() {
     let application = Application::sharing(InsertPrivateText).await;
     let table = "CREATE TABLE notes (body text CONSTRAINT refuse_all CHECK (false))";
     run(&application.db, table).await;
-    let events = [edit("refused1", 1), edit("refused2", 1)];
-
-    application.deliver(&events).await;
-
-    let log = String::from_utf8(LOG.lock().unwrap().clone()).unwrap();
     let is_refusal =
         |line: &str| line.contains("a shared commit failed") && line.contains("refuse_all");
-    assert!(log.lines().any(is_refusal), "{log}");
+
+    // On a slow disk, a shared commit can time out before PostgreSQL has refused the row.
+    send_bursts_until("a shared commit is refused", 2, async |notes| {
+        let events = Vec::from_iter(notes.map(|note| edit(&format!("refused{note}"), 1)));
+        application.deliver(&events).await;
+        captured_log().lines().any(is_refusal)
+    })
+    .await;
+
+    let log = captured_log();
     assert!(!log.contains(PRIVATE_TEXT), "{log}");
 }
 
@@ -273,6 +281,6 @@ async fn the_first_migration_logs_no_notice_about_its_table() {
 
     outbox_core::migrate(&db).await.unwrap();
 
-    let log = String::from_utf8(LOG.lock().unwrap().clone()).unwrap();
+    let log = captured_log();
     assert!(!log.contains("already exists"), "{log}");
 }
