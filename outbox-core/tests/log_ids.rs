@@ -176,11 +176,12 @@ impl Application {
     /// Waits until this many events have taken effect, and returns the number of their transactions.
     async fn await_applied(&self, count: i64) -> i64 {
         eventually(WAIT_TIMEOUT, "all events are applied", async || {
-            self.consumer.deliver_parked().await.unwrap();
+            self.consumer.deliver_parked().await?;
             let sql = "SELECT count(*), count(DISTINCT xmin::text) FROM processed_events";
             let (applied, transactions): (i64, i64) =
                 sqlx::query_as(sql).fetch_one(&self.db).await.unwrap();
-            (applied == count).then_some(transactions).ok_or(applied)
+            anyhow::ensure!(applied == count, "{applied} are applied");
+            Ok(transactions)
         })
         .await
     }
@@ -191,6 +192,7 @@ async fn events_in_their_own_transactions_log_their_own_ids() {
     let application = Application::start(Handlers::new().on(OneByOne)).await;
     let events = Vec::from_iter((0..30).map(|note| edit(&format!("own{note}"), 1)));
     application.deliver(&events).await;
+    application.await_applied(30).await;
     assert_own_ids(&events);
 }
 
