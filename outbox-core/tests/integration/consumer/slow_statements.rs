@@ -10,7 +10,7 @@ use outbox_core::nats::WireMessage;
 use outbox_core::timeouts::{self, Dispatcher};
 use sqlx::PgPool;
 use sqlx::postgres::PgPoolOptions;
-use test_support::things::{WAIT_TIMEOUT, context, run};
+use test_support::things::{WAIT_TIMEOUT, context, run, send_bursts_until};
 use test_support::{await_rows, eventually};
 use tokio::time::{sleep, timeout};
 
@@ -105,29 +105,42 @@ async fn statements_that_hang_end_with_their_attempts_and_leave_the_pool_to_requ
     await_rows(&db, HUNG_STATEMENTS, &["0"]).await;
 }
 
-/// Hangs in its first run only. It counts in a sequence, which a rollback does not undo.
-const HANG_ONCE: &str = "SELECT pg_sleep(600) WHERE nextval('runs') = 1";
+/// Hangs once, for the first event that follows another in its transaction. An event that is alone
+/// must not hang, because its statement would rightly get 30 seconds. The sequence remembers the
+/// hang, because a rollback does not undo `nextval`.
+const HANG_ONCE_IF_SHARED: &str = "
+    SELECT pg_sleep(600)
+    WHERE CASE WHEN current_setting('app.has_event', true) = 'yes' THEN nextval('hangs') = 1 END;
+    SET LOCAL app.has_event = 'yes'";
 
 async fn assert_statement_ends_with_shared_transaction(event: impl Fn(i64, Sql) -> WireMessage) {
     let inbox = Inbox::new().await;
     let db = &inbox.db;
-    run(db, "CREATE SEQUENCE runs").await;
+    run(db, "CREATE SEQUENCE hangs").await;
     let consumer = consumer(&inbox, db, Shared);
-    let events = Vec::from_iter((1..=20).map(|number| event(number, Sql(HANG_ONCE.to_owned()))));
 
-    // A statement that ran on would keep the aggregates locked for 30 seconds.
-    eventually(
-        Duration::from_secs(25),
-        "all events take effect",
-        async || {
-            consumer.deliver(&events).await?;
-            while consumer.deliver_parked().await? > 0 {}
-            sqlx::query("SELECT FROM processed_events HAVING count(*) = 20")
-                .fetch_one(db)
-                .await?;
-            anyhow::Ok(())
-        },
-    )
+    send_bursts_until("a statement hangs", 20, async |numbers| {
+        let total = *numbers.end();
+        let events = numbers.map(|number| event(number, Sql(HANG_ONCE_IF_SHARED.to_owned())));
+        let events = Vec::from_iter(events);
+        // A statement that ran on would keep the aggregates locked for 30 seconds.
+        eventually(
+            Duration::from_secs(25),
+            "all events take effect",
+            async || {
+                consumer.deliver(&events).await?;
+                while consumer.deliver_parked().await? > 0 {}
+                sqlx::query("SELECT FROM processed_events HAVING count(*) = $1")
+                    .bind(total)
+                    .fetch_one(db)
+                    .await?;
+                anyhow::Ok(())
+            },
+        )
+        .await;
+        let has_hung = sqlx::query_scalar("SELECT is_called FROM hangs");
+        has_hung.fetch_one(db).await.unwrap()
+    })
     .await;
 
     await_rows(db, HUNG_STATEMENTS, &["0"]).await;
