@@ -362,11 +362,12 @@ mod tests {
                     eventually(WAIT_TIMEOUT, "the batch is handled", async || {
                         let mut tx = begin(db).await;
                         match handler.handle_batch(&mut tx, &batch).await {
-                            Ok(()) => tx.commit().await?,
+                            Ok(()) => tx.commit().await.unwrap(),
                             Err(error) if error.to_string().contains("written off") => {
                                 log.push("rolled back".to_owned());
                             }
-                            Err(error) => return Err(error),
+                            Err(error) if is_timeout(&error) => return Err(error),
+                            Err(error) => panic!("{error}"),
                         }
                         Ok(())
                     })
@@ -379,6 +380,12 @@ mod tests {
         await_rows(db, PAYMENTS, &case.payments).await;
         await_rows(db, "SELECT count(*) FROM charge_intents", &["0"]).await;
         log
+    }
+
+    /// Returns true if the default `handle_batch` or PostgreSQL has given a slow event up.
+    fn is_timeout(error: &HandlerError) -> bool {
+        let message = error.to_string();
+        message.contains("deadline has elapsed") || message.contains("statement timeout")
     }
 
     /// Records in the table `inserts` each `INSERT` that commits, and whether it has used arrays.
