@@ -328,10 +328,15 @@ mod tests {
         shutdown.cancel();
         for client in &mut clients {
             client
-                .write_all(b"GET / HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n")
+                .write_all(b"GET / HTTP/1.1\r\nhost: test\r\n\r\n")
                 .await
                 .unwrap();
         }
+        for client in &clients {
+            client.peek(&mut [0]).await.unwrap();
+        }
+        // Each client has its response, so the server may now close the idle connections.
+        tokio::time::resume();
         for mut client in clients {
             let mut response = String::new();
             client.read_to_string(&mut response).await.unwrap();
