@@ -61,8 +61,9 @@ async fn a_service_ends_within_its_grace_despite_open_connections() {
 
     let took = time_to_exit(&service, Signal::TERM).await;
     // Open requests get half of the grace. With the default grace, the service would end too early.
+    // The upper bound is below the ten seconds after which an unfinished body times out anyway.
     assert!(
-        (grace / 2..grace).contains(&took),
+        (grace / 2..grace * 3 / 4).contains(&took),
         "it took {took:?}\n{}",
         service.log_tail()
     );
