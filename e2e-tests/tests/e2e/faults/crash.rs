@@ -126,11 +126,13 @@ async fn assert_survives_crash(target: Victim, point: &str, again: Repeat) {
     let orders_db = pair.orders_db.clone();
     let auditor = pair.auditor();
     let has_died = Cell::new(false);
+    // A refund is an external call too, so with cancellations the crash could miss all charges.
+    let may_cancel = again != Repeat::Charged;
     let clients = async {
-        let mut responses = join_all((0..20).map(|n| client(&orders_url, n))).await;
+        let mut responses = join_all((0..20).map(|n| client(&orders_url, n, may_cancel))).await;
         // These orders may share fewer than three batches.
         while !has_died.get() {
-            responses.push(client(&orders_url, 5).await);
+            responses.push(client(&orders_url, 5, may_cancel).await);
         }
         responses
     };
@@ -175,9 +177,9 @@ async fn assert_survives_crash(target: Victim, point: &str, again: Repeat) {
         .await;
 }
 
-/// Places an order with retries, cancelling every fourth. Returns its id and whether the response
-/// was replayed.
-async fn client(orders_url: &str, n: u64) -> (Uuid, bool) {
+/// Places an order with retries, and cancels every fourth if `may_cancel`. Returns the order's id and
+/// whether the response was replayed.
+async fn client(orders_url: &str, n: u64, may_cancel: bool) -> (Uuid, bool) {
     let http = http_client();
     // The orders arrive at a steady pace.
     tokio::time::sleep(Duration::from_millis(n * 30)).await;
@@ -201,7 +203,7 @@ async fn client(orders_url: &str, n: u64) -> (Uuid, bool) {
         Ok::<_, reqwest::Error>((id, is_replayed))
     })
     .await;
-    if n.is_multiple_of(4) {
+    if may_cancel && n.is_multiple_of(4) {
         eventually(
             WAIT_TIMEOUT,
             "the cancellation gets a response",
