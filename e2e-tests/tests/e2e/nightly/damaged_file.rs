@@ -10,6 +10,7 @@ use test_support::outboxctl::Ctl;
 use test_support::{Nats, await_rows, eventually};
 use uuid::Uuid;
 
+use crate::support::WAIT_TIMEOUT;
 use crate::support::cluster::{await_current_replicas, let_server_lead};
 use crate::support::health::await_healthy;
 use crate::support::orders::place_orders;
@@ -81,10 +82,23 @@ async fn backlog_of_orders(nats: Nats) -> (Pair, BTreeSet<Uuid>) {
     // With this limit, each file of a stream has 4 MB, so the orders need two.
     let builder = Pair::builder().setting("STREAM_MAX_BYTES", "30000000");
     let pair = builder.broker(nats).start().await;
+    await_durable_consumers(&pair.nats).await;
     pair.payments[0].kill().await.unwrap();
     let orders = BTreeSet::from_iter(place_orders(&pair, ORDERS).await);
     await_published(&pair.orders_db).await;
     (pair, orders)
+}
+
+/// A service is already ready while it waits for the other service's stream. If we killed
+/// payment-service then, `ORDERS` would have no durable consumer for which the backlog could wait.
+async fn await_durable_consumers(nats: &Nats) {
+    for (stream, durable) in [("ORDERS", "payment-service"), ("PAYMENTS", "order-service")] {
+        eventually(WAIT_TIMEOUT, "the durable consumer exists", async || {
+            let stream = nats.jetstream().await?.get_stream(stream).await?;
+            anyhow::Ok(stream.consumer_info(durable).await?)
+        })
+        .await;
+    }
 }
 
 async fn await_published(db: &PgPool) {
