@@ -9,6 +9,7 @@ use sqlx::PgPool;
 use time::OffsetDateTime;
 use uuid::Uuid;
 
+use crate::DURABLES;
 use crate::gateway::MockGateway;
 use crate::ledger::LedgerCharge;
 use crate::stripe::FakeStripe;
@@ -146,7 +147,7 @@ impl Checker<'_> {
     /// The number of redeliveries.
     pub async fn redelivered(&self) -> anyhow::Result<u64> {
         let mut redeliveries = 0;
-        for (stream, durable) in [("ORDERS", "payment-service"), ("PAYMENTS", "order-service")] {
+        for (stream, durable) in DURABLES {
             let mut consumer: jetstream::consumer::PullConsumer = self
                 .jetstream
                 .get_consumer_from_stream(durable, stream)

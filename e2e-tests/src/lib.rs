@@ -24,7 +24,7 @@ pub use gateway::{Call, MockGateway, Reply};
 pub use ledger::LedgerCharge;
 pub use localstripe::LocalStripe;
 pub use nemesis::run_nemesis;
-pub use pair::{Pair, PairBuilder, STREAMS};
+pub use pair::{DURABLES, Pair, PairBuilder, STREAMS};
 pub use report::Report;
 pub use stripe::{
     FakeStripe, Step, StripeCall, StripeReply, TimedChange, WEBHOOK_SECRET, send_webhook,

@@ -24,6 +24,10 @@ const COMPLETION_TIMEOUT: Duration = Duration::from_secs(90);
 /// The streams that the services create.
 pub const STREAMS: [&str; 2] = ["ORDERS", "PAYMENTS"];
 
+/// Each stream, with the durable consumer through which the other service reads that stream.
+pub const DURABLES: [(&str, &str); 2] =
+    [("ORDERS", "payment-service"), ("PAYMENTS", "order-service")];
+
 /// order-service and payment-service, ready to take orders.
 ///
 /// Methods panic on failure, which prints the services' log tails.

@@ -1,9 +1,9 @@
 //! Deleting or resetting a durable causes redeliveries, but no duplicate effects.
 
+use e2e_tests::DURABLES;
+
 use super::{Drill, WAIT_TIMEOUT, eventually};
 use crate::support::load::{await_more_paid_orders, under_load};
-
-const DURABLES: [(&str, &str); 2] = [("ORDERS", "payment-service"), ("PAYMENTS", "order-service")];
 
 #[tokio::test]
 #[ignore = "long drill"]

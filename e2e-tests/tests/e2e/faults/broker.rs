@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use async_nats::jetstream;
 use async_nats::jetstream::consumer::PullConsumer;
-use e2e_tests::{MockGateway, Pair, PairBuilder, Reply, Service};
+use e2e_tests::{DURABLES, MockGateway, Pair, PairBuilder, Reply, Service};
 use sqlx::AssertSqlSafe;
 use test_support::rows::count;
 use test_support::{eventually, http_client};
@@ -155,10 +155,8 @@ async fn a_broker_that_is_silent_for_long_costs_no_event_an_attempt() {
     assert_survives_outage(&pair, async { pair.nats.thaw().await.unwrap() }).await;
 }
 
-const CONSUMERS: [(&str, &str); 2] = [("payment-service", "ORDERS"), ("order-service", "PAYMENTS")];
-
 async fn await_all_acked(jetstream: &jetstream::Context) {
-    for (durable, stream) in CONSUMERS {
+    for (stream, durable) in DURABLES {
         eventually(
             WAIT_TIMEOUT,
             &format!("{durable} has acknowledged {stream}"),
@@ -229,7 +227,7 @@ async fn a_full_redelivery_to_cleaned_inboxes_changes_nothing() {
     let before = snapshot(&pair).await;
     let calls = gateway.calls().len();
 
-    for (db, (durable, stream)) in std::iter::zip([&pair.payments_db, &pair.orders_db], CONSUMERS) {
+    for (db, (stream, durable)) in std::iter::zip([&pair.payments_db, &pair.orders_db], DURABLES) {
         let cleaned = sqlx::query("DELETE FROM processed_events")
             .execute(db)
             .await

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Context;
-use e2e_tests::Pair;
+use e2e_tests::{DURABLES, Pair};
 use sqlx::PgPool;
 use test_support::outboxctl::Ctl;
 use test_support::{Nats, await_rows, eventually};
@@ -92,7 +92,7 @@ async fn backlog_of_orders(nats: Nats) -> (Pair, BTreeSet<Uuid>) {
 /// A service is already ready while it waits for the other service's stream. If we killed
 /// payment-service then, `ORDERS` would have no durable consumer for which the backlog could wait.
 async fn await_durable_consumers(nats: &Nats) {
-    for (stream, durable) in [("ORDERS", "payment-service"), ("PAYMENTS", "order-service")] {
+    for (stream, durable) in DURABLES {
         eventually(WAIT_TIMEOUT, "the durable consumer exists", async || {
             let stream = nats.jetstream().await?.get_stream(stream).await?;
             anyhow::Ok(stream.consumer_info(durable).await?)
