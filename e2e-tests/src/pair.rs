@@ -90,6 +90,24 @@ impl Pair {
             .expect("the pair was started with own_servers")
     }
 
+    /// Waits until both durable consumers exist and, on a cluster, have elected their leaders.
+    ///
+    /// A service is already ready while it waits for the other service's stream. So call this method
+    /// if your test needs a durable consumer before the first order has been paid.
+    pub async fn await_durable_consumers(&self) {
+        for (stream, durable) in DURABLES {
+            let expected = format!("{durable} can read {stream}");
+            eventually(READY_TIMEOUT, &expected, async || {
+                let stream = self.nats.jetstream().await?.get_stream(stream).await?;
+                let cluster = stream.consumer_info(durable).await?.cluster;
+                let has_leader = cluster.is_some_and(|cluster| cluster.leader.is_some());
+                ensure!(has_leader || self.nats.replicas() == 1, "no leader yet");
+                Ok(())
+            })
+            .await;
+        }
+    }
+
     /// Places an order of a new customer.
     pub async fn place(&self, amount: i64, currency: &str) -> Order {
         self.api

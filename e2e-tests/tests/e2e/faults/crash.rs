@@ -117,6 +117,8 @@ async fn assert_survives_crash(target: Victim, point: &str, again: Repeat) {
     }
     .start()
     .await;
+    // The audit after the crash would fail if a new durable consumer were still electing its leader.
+    pair.await_durable_consumers().await;
     if is_cdc {
         // A relay is ready, and polls, before it has its slot.
         await_wal_active(&pair.orders[0], 1).await;

@@ -4,13 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Context;
-use e2e_tests::{DURABLES, Pair};
+use e2e_tests::Pair;
 use sqlx::PgPool;
 use test_support::outboxctl::Ctl;
 use test_support::{Nats, await_rows, eventually};
 use uuid::Uuid;
 
-use crate::support::WAIT_TIMEOUT;
 use crate::support::cluster::{await_current_replicas, let_server_lead};
 use crate::support::health::await_healthy;
 use crate::support::orders::place_orders;
@@ -82,23 +81,12 @@ async fn backlog_of_orders(nats: Nats) -> (Pair, BTreeSet<Uuid>) {
     // With this limit, each file of a stream has 4 MB, so the orders need two.
     let builder = Pair::builder().setting("STREAM_MAX_BYTES", "30000000");
     let pair = builder.broker(nats).start().await;
-    await_durable_consumers(&pair.nats).await;
+    // Otherwise `ORDERS` might have no durable consumer for which the backlog could wait.
+    pair.await_durable_consumers().await;
     pair.payments[0].kill().await.unwrap();
     let orders = BTreeSet::from_iter(place_orders(&pair, ORDERS).await);
     await_published(&pair.orders_db).await;
     (pair, orders)
-}
-
-/// A service is already ready while it waits for the other service's stream. If we killed
-/// payment-service then, `ORDERS` would have no durable consumer for which the backlog could wait.
-async fn await_durable_consumers(nats: &Nats) {
-    for (stream, durable) in DURABLES {
-        eventually(WAIT_TIMEOUT, "the durable consumer exists", async || {
-            let stream = nats.jetstream().await?.get_stream(stream).await?;
-            anyhow::Ok(stream.consumer_info(durable).await?)
-        })
-        .await;
-    }
 }
 
 async fn await_published(db: &PgPool) {
