@@ -63,6 +63,7 @@ async fn a_hole_in_one_replica_is_repaired_although_only_healthy_replicas_answer
     pair.payments[0].restart().await.unwrap();
 
     let lost = await_hole(&pair, "ORDERS", &pair.orders_db).await;
+    await_checkpoint_after_hole(&pair).await;
     // The runbook replaces the replica last. Replacing it first is harder, because `republish` then
     // finds every event in the stream.
     damaged.empty_store().await.unwrap();
@@ -116,6 +117,20 @@ async fn await_hole(pair: &Pair, stream: &str, producer: &PgPool) -> i64 {
     println!("{lost} events are lost");
     await_count(&pair.orders_db, UNPAID, lost).await;
     lost
+}
+
+/// Waits until payment-service's reconciler has passed the backlog, and so the hole in `ORDERS`.
+///
+/// If a healthy replica took over earlier, the reconciler could read messages from the hole that
+/// count as acknowledged, but that the inbox lacks. It would then open a `stream_shared` incident,
+/// as the runbook says of replicas that differ, and `republish` does not resolve that kind.
+async fn await_checkpoint_after_hole(pair: &Pair) {
+    let passed = "SELECT FROM stream_checkpoints WHERE stream = 'ORDERS' AND sequence >= $1";
+    eventually(BACKLOG_TIMEOUT, "a checkpoint after the hole", async || {
+        let passed = sqlx::query(passed).bind(ORDERS as i64);
+        passed.fetch_one(&pair.payments_db).await
+    })
+    .await;
 }
 
 const UNPAID: &str = "SELECT count(*) FROM orders WHERE status <> 'paid'";
