@@ -104,11 +104,11 @@ pub async fn change_status<E: outbox_core::DomainEvent + serde::Serialize>(
         return Err(ParcelError::WrongStatus(current));
     }
     sqlx::query!(
-        "UPDATE parcels SET status = $2 WHERE id = $1",
+        "UPDATE parcels SET status = $2 WHERE id = $1 RETURNING id",
         id,
         status as ParcelStatus
     )
-    .execute(&mut **tx)
+    .fetch_one(&mut **tx)
     .await?;
     record(tx, id, event).await?;
     // Cancel any timeout here that only a new parcel needs. If such a timeout has taken effect
@@ -124,12 +124,17 @@ pub async fn change_status<E: outbox_core::DomainEvent + serde::Serialize>(
 /// Running this statement twice would count one event twice, and yet you need no check for
 /// duplicates. The library records each consumed event in the same transaction, and calls no
 /// handler for an event that has already taken effect.
+///
+/// # Errors
+/// Fails if there is no such parcel, or if the database fails.
 pub async fn count_event(tx: &mut Transaction, id: Uuid) -> Result<(), sqlx::Error> {
+    // To `execute`, an `UPDATE` that finds no row is no error, so the event would count as done
+    // although it has changed nothing. `RETURNING` with `fetch_one` makes that an error.
     sqlx::query!(
-        "UPDATE parcels SET consumed_events = consumed_events + 1 WHERE id = $1",
+        "UPDATE parcels SET consumed_events = consumed_events + 1 WHERE id = $1 RETURNING id",
         id
     )
-    .execute(&mut **tx)
+    .fetch_one(&mut **tx)
     .await?;
     Ok(())
 }

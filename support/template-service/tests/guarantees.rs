@@ -295,6 +295,18 @@ mod handlers {
 
     use super::*;
 
+    #[tokio::test]
+    async fn an_event_cannot_be_counted_without_its_parcel() {
+        let outbox = outbox_core::Outbox::new(migrated_database().await);
+        let context = outbox_core::EventContext::new("a-test");
+        let mut tx = outbox.begin(&context).await.unwrap();
+        let result = template_service::parcel::count_event(&mut tx, Uuid::now_v7()).await;
+        assert!(
+            matches!(result, Err(sqlx::Error::RowNotFound)),
+            "{result:?}"
+        );
+    }
+
     // dev: for each consumed stream
     /// Fails if the producer's contract allows an event that this service cannot handle.
     // dev: only in the template
