@@ -111,9 +111,11 @@ mod scenarios {
                 stack.publish(&subscription, id, &event).await;
                 stack.run_timeout::<FollowUpDue>(id).await;
 
-                let count = sqlx::query_scalar("SELECT consumed_events FROM parcels WHERE id = $1");
-                let count: i64 = count.bind(id).fetch_one(&stack.db).await.unwrap();
+                let sql = "SELECT consumed_events, follow_up FROM parcels WHERE id = $1";
+                let stored = sqlx::query_as(sql).bind(id).fetch_one(&stack.db).await;
+                let (count, follow_up): (i64, Option<String>) = stored.unwrap();
                 assert_eq!(count, 2, "each event takes effect once");
+                assert_eq!(follow_up.as_deref(), Some("accepted"));
                 other_system.assert_effects(id, 1);
                 let effect = &other_system.effects(id)[0];
                 assert_eq!(effect.path, "/");
