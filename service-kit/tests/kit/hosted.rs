@@ -6,11 +6,12 @@ use axum::Router;
 use axum::body::Bytes;
 use axum::http::StatusCode;
 use axum::routing::post;
+use test_support::issuer::Issuer;
 use test_support::processes::{UNREACHABLE_DATABASE, await_unhealthy, startup_error};
 use test_support::things::WAIT_TIMEOUT;
 use test_support::{FakeServer, Nats, Service, TEMPLATE, eventually, free_port, http_client};
 
-use crate::issuer::Issuer;
+use crate::issuer::start_with_issuer;
 use crate::{await_log_line, put_parcel, start_template};
 
 /// Starts a service that exports its spans at once, and makes one span.
@@ -62,8 +63,8 @@ async fn the_api_tells_its_readiness_without_a_token_and_without_reasons() {
         (response.status().as_u16(), response.text().await.unwrap())
     };
     let nats = Nats::start().await.unwrap();
-    let issuer = Issuer::start().await;
-    let service = issuer.start_service(&nats, &[]).await;
+    let issuer = Issuer::start();
+    let service = start_with_issuer(&issuer, &nats, &[]).await;
     eventually(WAIT_TIMEOUT, "the service is ready", async || {
         let response = http_client().get(service.url("/health/ready")).send();
         response.await?.error_for_status()
@@ -71,7 +72,7 @@ async fn the_api_tells_its_readiness_without_a_token_and_without_reasons() {
     .await;
     assert_eq!(get(&service, "/health/status").await.0, 401);
 
-    let unready = issuer.start_service(&nats, &[UNREACHABLE_DATABASE]).await;
+    let unready = start_with_issuer(&issuer, &nats, &[UNREACHABLE_DATABASE]).await;
     await_unhealthy(&unready, "database").await;
     assert_eq!(get(&unready, "/health/ready").await, (503, String::new()));
 }

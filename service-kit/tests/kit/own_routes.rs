@@ -7,6 +7,7 @@ use futures::FutureExt;
 use futures::future::select_all;
 use serde_json::json;
 use test_support::browser::Browser;
+use test_support::issuer::Issuer;
 use test_support::processes::{UNREACHABLE_DATABASE, await_unhealthy};
 use test_support::requests::send;
 use test_support::things::WAIT_TIMEOUT;
@@ -14,7 +15,6 @@ use test_support::{RequestBuilder, Service, eventually, http_client};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use crate::issuer::Issuer;
 use crate::{NOTES, start_notes};
 
 const ORIGIN: &str = "https://shop.example";
@@ -49,7 +49,7 @@ async fn a_layer_on_the_routes_sees_a_preflight_request_and_a_wrong_method() {
 
 #[tokio::test]
 async fn an_outer_layer_sees_a_preflight_request_a_401_and_a_503() {
-    let issuer = Issuer::start().await;
+    let issuer = Issuer::start();
     let mut settings = issuer.settings().to_vec();
     settings.push(("WEB_ORIGIN", ORIGIN));
     let (service, nats) = start_notes(&settings).await;
@@ -76,7 +76,7 @@ async fn a_page_of_another_origin_can_call_the_api_with_a_token_and_read_a_401()
     let origin = format!("http://{}", listener.local_addr().unwrap());
     let page = Router::new().fallback(Html("<body>shop</body>"));
     tokio::spawn(axum::serve(listener, page).into_future());
-    let issuer = Issuer::start().await;
+    let issuer = Issuer::start();
     let mut settings = issuer.settings().to_vec();
     let (without_cors, _nats) = start_notes(&settings).await;
     settings.push(("WEB_ORIGIN", &origin));
@@ -102,7 +102,7 @@ async fn a_page_of_another_origin_can_call_the_api_with_a_token_and_read_a_401()
 
 #[tokio::test]
 async fn a_public_route_opens_no_other_route_and_no_other_method() {
-    let issuer = Issuer::start().await;
+    let issuer = Issuer::start();
     let (service, _nats) = start_notes(&issuer.settings()).await;
     for (method, path, status) in [
         (Method::GET, "/notes/1", 200),
@@ -132,11 +132,11 @@ async fn a_public_route_opens_no_other_route_and_no_other_method() {
 
 #[tokio::test]
 async fn on_a_public_route_only_a_valid_token_makes_a_caller_and_only_no_token_a_stranger() {
-    let issuer = Issuer::start().await;
+    let issuer = Issuer::start();
     let (service, _nats) = start_notes(&issuer.settings()).await;
     let with_token = |path, token| send(get(&service, path).bearer_auth(token));
     let valid = issuer.token(None, 0);
-    let forged = Issuer::start().await.token(None, 0);
+    let forged = Issuer::start().token(None, 0);
 
     send(get(&service, "/may-access")).await.problem(401);
     with_token("/may-access", &forged).await.problem(401);

@@ -36,6 +36,9 @@ pub mod contracts;
 pub mod foreground;
 #[cfg(all(feature = "fixtures", feature = "crash-points"))]
 pub mod harness;
+#[cfg(feature = "issuer")]
+#[doc(hidden)]
+pub mod issuer;
 #[cfg(feature = "fixtures")]
 #[doc(hidden)]
 pub mod malformed;
