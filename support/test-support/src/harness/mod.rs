@@ -42,6 +42,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use outbox_core::Subscription;
+use serde_json::Value;
 use tokio::sync::Semaphore;
 use uuid::Uuid;
 
@@ -49,6 +50,7 @@ use self::failure::{or_panic, report, report_start};
 use self::scenario::Scenario;
 pub use self::stack::Stack;
 pub use self::third_party::{Effect, ThirdParty};
+use crate::issuer::Issuer;
 
 /// How long the harness waits for any one thing. Only a failing test waits that long. On a slow
 /// machine, raise it with `E2E_WAIT_SECONDS`.
@@ -114,6 +116,38 @@ impl Harness {
     /// If the service has a `deploy/nats.conf`, the broker allows only what that file allows.
     pub async fn start(&self) -> Stack {
         or_panic(Stack::start(self).await.map_err(report_start))
+    }
+
+    /// Does the same as [`start`](Self::start), but the service requires bearer tokens, as it does
+    /// in production. Also returns one signed token for each of `claims`.
+    ///
+    /// Each token is valid for an hour, and has the subject `alice` unless you give it a claim `sub`.
+    ///
+    /// ```no_run
+    /// # async fn example(harness: test_support::harness::Harness) {
+    /// use serde_json::json;
+    ///
+    /// let claims = [json!({"sub": "alice"}), json!({"sub": "bob"})];
+    /// let (stack, [alice, bob]) = harness.start_with_tokens(claims).await;
+    /// let request = test_support::http_client().get(stack.service.url("/stock"));
+    /// stack.send(request.bearer_auth(&alice)).await;
+    /// # }
+    /// ```
+    ///
+    /// # Panics
+    /// If one of `claims` is no JSON object, or if the service does not become healthy.
+    pub async fn start_with_tokens<const N: usize>(
+        mut self,
+        claims: [Value; N],
+    ) -> (Stack, [String; N]) {
+        let issuer = Issuer::start();
+        let tokens = claims.map(|claims| issuer.sign(None, &claims));
+        for (variable, value) in issuer.settings() {
+            self = self.with_setting(variable, value);
+        }
+        let mut stack = self.start().await;
+        stack.issuer = Some(issuer);
+        (stack, tokens)
     }
 
     /// Runs `scenario` many times, each time with a new id:

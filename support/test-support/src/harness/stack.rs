@@ -26,6 +26,7 @@ use super::failure::or_panic;
 use super::nats_user::NatsUser;
 use super::producer::Producer;
 use super::{Harness, WAIT_TIMEOUT};
+use crate::issuer::Issuer;
 use crate::{Nats, Proxy, Service, new_database, new_log, wait_until};
 
 /// With the defaults, the work of a crashed process would wait eight seconds for its successor.
@@ -83,6 +84,8 @@ pub struct Stack {
     pub(super) to_database: Proxy,
     pub(super) to_broker: Proxy,
     pub(super) nats: Nats,
+    /// Keeps the issuer running, because the service fetches its keys again from time to time.
+    pub(super) issuer: Option<Issuer>,
     /// The producer of each consumed stream, by the stream's name.
     producers: BTreeMap<String, Producer>,
     subscriptions: Vec<Subscription>,
@@ -139,6 +142,7 @@ impl Stack {
             to_database,
             to_broker,
             nats,
+            issuer: None,
         };
         let denial = wait_until(*WAIT_TIMEOUT, "a denial", async || {
             stack.ensure_nothing_was_denied().err().ok_or(())
