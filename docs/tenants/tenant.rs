@@ -1,0 +1,110 @@
+//! Keeps the rows of each tenant apart from those of the others.
+
+use axum::http::StatusCode;
+use outbox_core::{BoxError, HandlerError};
+use service_kit::http::{Caller, Problem, is_visible_ascii};
+use sqlx::{PgConnection, PgExecutor};
+use uuid::{Builder, Uuid, Version};
+
+/// No token can name this tenant, because `is_name` refuses the space.
+const ANONYMOUS: &str = "anonymous caller";
+
+fn is_name(text: &str) -> bool {
+    is_visible_ascii(text, 64)
+}
+
+/// A customer of this service, whose rows no other customer may see.
+#[derive(Debug, Clone)]
+pub struct Tenant(String);
+
+impl Tenant {
+    /// The tenant of every caller while the service runs without `OIDC_ISSUER`. Anybody can then
+    /// reach this tenant's rows, so it must not be a real customer.
+    pub fn anonymous() -> Self {
+        Self(ANONYMOUS.to_owned())
+    }
+
+    /// Reads the claim `tenant` of the caller's token. Fails with 403 if the token names no tenant.
+    pub fn of_caller(caller: &Caller) -> Result<Self, Problem> {
+        if caller.id.is_none() {
+            return Ok(Self::anonymous());
+        }
+        match caller.claims()["tenant"].as_str() {
+            Some(name) if is_name(name) => Ok(Self(name.to_owned())),
+            _ => Err(Problem::new(
+                StatusCode::FORBIDDEN,
+                "the token needs a claim tenant, of 1 to 64 visible ASCII characters",
+            )),
+        }
+    }
+
+    /// Takes the name from the payload of an event or a timeout. An invalid name makes a dead letter.
+    pub fn of_event(name: &str) -> Result<Self, HandlerError> {
+        if is_name(name) || name == ANONYMOUS {
+            Ok(Self(name.to_owned()))
+        } else {
+            Err(HandlerError::Reject("the tenant is invalid".to_owned()))
+        }
+    }
+
+    /// The name that rows and events carry.
+    pub fn name(&self) -> &str {
+        &self.0
+    }
+
+    /// Derives the id of a new row from `key`, which a client or a producer has chosen. Two tenants
+    /// never get the same id, whichever keys they choose.
+    pub fn new_id(&self, key: Uuid) -> Uuid {
+        // The scenarios find their rows and events by their own id, so the anonymous tenant keeps
+        // its key. It cannot take a derived id in that way, because those have the version "custom".
+        if self.0 == ANONYMOUS && key.get_version() != Some(Version::Custom) {
+            return key;
+        }
+        // Without the service's name, a producer would derive the same ids, and the key of its event
+        // could be the id of an unrelated row here. Never change this text, or keys lose their rows.
+        let owner = format!("shipping-service {}", self.0);
+        let namespace = Uuid::new_v5(&Uuid::NAMESPACE_OID, owner.as_bytes());
+        let hash = Uuid::new_v5(&namespace, key.as_bytes());
+        Builder::from_custom_bytes(hash.into_bytes()).into_uuid()
+    }
+}
+
+/// Lets the rest of the transaction see and write the rows of `tenant`, and no others.
+pub async fn set_tenant(tx: &mut PgConnection, tenant: &Tenant) -> sqlx::Result<()> {
+    // `true` ends the setting with the transaction. With `false`, the tenant would stay on the
+    // pooled connection, and a later request or event that sets none would act as this tenant.
+    let query = sqlx::query!("SELECT set_config('app.tenant', $1, true)", tenant.name());
+    query.fetch_one(tx).await?;
+    Ok(())
+}
+
+/// Returns the id of the shipment that `tenant` means by `key`, whether or not that shipment exists.
+/// Call `set_tenant` first.
+///
+/// Responses and events show the derived id, so a tenant may also use that id as the key.
+pub async fn shipment_id(tx: &mut PgConnection, tenant: &Tenant, key: Uuid) -> sqlx::Result<Uuid> {
+    let query = sqlx::query_scalar!(
+        "SELECT id FROM shipments WHERE id = $1 AND tenant = $2",
+        key,
+        tenant.name()
+    );
+    let existing = query.fetch_optional(tx).await?;
+    Ok(existing.unwrap_or_else(|| tenant.new_id(key)))
+}
+
+/// Fails if a table has a column `tenant`, and row-level security does not apply to our role there.
+pub async fn ensure_policies_apply(db: impl PgExecutor<'_>) -> Result<(), BoxError> {
+    let query = sqlx::query_scalar!(
+        "SELECT string_agg(relname, ', ') FROM pg_class JOIN pg_attribute ON attrelid = oid
+         WHERE attname = 'tenant' AND relkind IN ('r', 'p') AND NOT relispartition
+           AND pg_table_is_visible(oid) AND NOT row_security_active(oid)"
+    );
+    match query.fetch_one(db).await? {
+        None => Ok(()),
+        Some(tables) => Err(format!(
+            "row-level security does not apply to {tables}: each table needs ENABLE and FORCE, \
+             and the service must not run as a superuser or as a role with BYPASSRLS"
+        )
+        .into()),
+    }
+}
