@@ -55,3 +55,20 @@ refuses() { # refuses MESSAGE COMMAND...
     return 1
   fi
 }
+
+# The remaining functions are for the repository that .ci/init generates.
+
+commit() { git add --all && git -c user.name=ci -c user.email=ci@localhost commit --quiet --no-gpg-sign --message "$1"; }
+
+plant() { # plant FILE SED_SCRIPT
+  sed -i "$2" "$1"
+  ! git diff --quiet "$1" || { echo "$2 changes nothing in $1"; return 1; }
+}
+
+# Also removes the bug again.
+is_found() { # is_found TEST MESSAGE
+  refuses "$2" cargo test --workspace --test guarantees "$1"
+  echo "found: $2"
+  git checkout --quiet .
+  git clean --quiet --force
+}

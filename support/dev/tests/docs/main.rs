@@ -5,5 +5,6 @@ mod known;
 mod names;
 mod page;
 mod shell;
+mod tenants;
 mod tree;
 mod versions;
