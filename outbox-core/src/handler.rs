@@ -171,6 +171,7 @@ pub trait Handler<E: Sync>: Send + Sync + 'static {
                 tx.with_context(&event.envelope.context);
                 let handle = async { self.handle(tx, event).await };
                 timeout(SHARED_TIMEOUT, handle.instrument(event.span.clone())).await??;
+                tx.ensure_limit_was_not_met()?;
                 ensure_open(tx)?;
             }
             Ok(())
@@ -265,6 +266,7 @@ pub trait ExternalHandler<E: Sync>: Send + Sync + 'static {
                 tx.with_context(&event.envelope.context);
                 let handle = async { self.handle(tx, event, output).await };
                 timeout(SHARED_TIMEOUT, handle.instrument(event.span.clone())).await??;
+                tx.ensure_limit_was_not_met()?;
                 ensure_open(tx)?;
             }
             Ok(())

@@ -385,7 +385,9 @@ mod tests {
     /// Returns true if the default `handle_batch` or PostgreSQL has given a slow event up.
     fn is_timeout(error: &HandlerError) -> bool {
         let message = error.to_string();
-        message.contains("deadline has elapsed") || message.contains("statement timeout")
+        ["deadline has elapsed", "too slow", "statement timeout"]
+            .iter()
+            .any(|cause| message.contains(cause))
     }
 
     /// Records in the table `inserts` each `INSERT` that commits, and whether it has used arrays.

@@ -392,7 +392,12 @@ impl<E: DomainEvent + DeserializeOwned + Send + Sync + 'static, H: ExternalHandl
                     let handle = async { self.0.handle(tx, event, output).await };
                     handle.instrument(event.span.clone()).await?
                 }
-                events => self.0.handle_batch(tx, events).await?,
+                events => {
+                    self.0.handle_batch(tx, events).await?;
+                    // A team's own `handle_batch` sets no limit, but it inherits the limit of a
+                    // default one that has run earlier in this transaction.
+                    tx.ensure_limit_was_not_met()?;
+                }
             }
             Ok(ensure_open(tx)?)
         })

@@ -15,7 +15,7 @@ pub(crate) mod states;
 use std::collections::HashSet;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -227,6 +227,7 @@ impl Outbox {
             events: Vec::new(),
             has_scheduled: false,
             statement_limit: Duration::MAX,
+            limit_checked_at: Instant::now(),
             wakeup: self.wakeup.clone(),
             wake_dispatcher: self.wake_dispatcher.clone(),
         })
@@ -288,6 +289,8 @@ pub struct Transaction {
     pub(crate) has_scheduled: bool,
     /// The lowest limit that `limit_statements` has set.
     statement_limit: Duration,
+    /// No statement has met `statement_limit` before this time.
+    limit_checked_at: Instant,
     wakeup: Wakeup,
     wake_dispatcher: Wakeup,
 }
@@ -384,7 +387,25 @@ impl Transaction {
             let sql = AssertSqlSafe(statement_timeout_sql(limit));
             self.inner.execute(sql).await?;
             self.statement_limit = limit;
+            self.limit_checked_at = Instant::now();
         }
+        Ok(())
+    }
+
+    /// Fails if so much time has passed since the last check that a statement may have met the limit
+    /// of `limit_statements`. The shared transaction then rolls back, and each event runs again alone.
+    ///
+    /// A handler's result does not tell us that, and neither does a timer around the handler:
+    ///
+    /// 1. A handler runs an optional step of 1.3 s in a savepoint, and PostgreSQL cancels that step
+    ///    after one second.
+    /// 2. The handler logs the error and returns `Ok`, just before the timer fires.
+    /// 3. The event commits without the step, which would have succeeded in a transaction of its own.
+    pub(crate) fn ensure_limit_was_not_met(&mut self) -> Result<(), &'static str> {
+        if self.limit_checked_at.elapsed() >= self.statement_limit {
+            return Err("the handler is too slow for a shared transaction");
+        }
+        self.limit_checked_at = Instant::now();
         Ok(())
     }
 
