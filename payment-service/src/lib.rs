@@ -50,8 +50,9 @@ use crate::orders::{OrderCancelled, OrderCreated};
 use crate::refund::RefundHandler;
 use crate::settlement::{CheckPayment, Settlement};
 
-/// The name of the service, which is also the name of its durable consumer. Never change the name,
-/// because the service would then apply every event that the stream retains a second time.
+/// The name of the service, which is also the name of its durable consumer. Under a new name,
+/// the service would apply every event that the stream retains a second time. So if you rename the
+/// service, keep the old name in its `Subscription`.
 pub const SERVICE: &str = "payment-service";
 
 /// Runs the program: the service, or a command such as `migrate`.

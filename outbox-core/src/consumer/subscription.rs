@@ -22,8 +22,8 @@ use crate::outbox::Error;
 /// every inbox row. So the name must be unique in the database and among the consumers of the
 /// stream.
 ///
-/// Never change the name. The inbox has no rows for a new name, so every event would take effect
-/// again.
+/// Keep the name, even if you rename your service. The inbox has no rows for a new name, so every
+/// event would take effect again. If you need another name, `docs/subscriptions.md` has the steps.
 ///
 /// # Examples
 ///

@@ -29,8 +29,9 @@ use service_kit::{Service, StartError};
 use crate::config::Config;
 
 /// The name of the service, and also of its durable consumer, under which the broker and the
-/// database remember which events the service has handled. Never change the name, because under a
-/// new name every event that the stream still holds would be applied again.
+/// database remember which events the service has handled. Under a new name, every event that the
+/// stream still holds would be applied again. So if you rename the service, keep the old name in
+/// each `Subscription`.
 pub const SERVICE: &str = "template-service";
 
 /// Runs the program, which either serves or carries out a command such as `migrate`.
