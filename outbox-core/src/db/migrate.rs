@@ -185,6 +185,12 @@ async fn run_without_transaction(
         sleep(RETRY_DELAY).await;
     }
 
+    // The build of an index also waits for a long `pg_dump` of any table, so it can be silent for
+    // minutes.
+    tracing::info!(
+        migration = name(migration),
+        "a migration begins outside a transaction, and may wait for older transactions to end"
+    );
     let mut migrator = Migrator::with_migrations(vec![migration.clone()]);
     migrator.dangerous_set_table_name(all.table_name.clone());
     migrator.set_ignore_missing(true);
