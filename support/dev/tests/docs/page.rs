@@ -37,12 +37,14 @@ pub fn spans(page: &File) -> Vec<String> {
         .collect()
 }
 
+/// The code blocks of `text`. The first line of each names its language.
+pub fn blocks(text: &str) -> impl Iterator<Item = &str> {
+    text.split("```").skip(1).step_by(2)
+}
+
 /// The lines of the code blocks, without the indentation of a list.
 pub fn block_lines(page: &File) -> Vec<&str> {
-    page.text
-        .split("```")
-        .skip(1)
-        .step_by(2)
+    blocks(&page.text)
         .flat_map(str::lines)
         .map(str::trim)
         .collect()

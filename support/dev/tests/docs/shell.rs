@@ -3,6 +3,7 @@
 //! By default, zsh has no comments at its prompt, so `# run it` becomes three more arguments. zsh also
 //! refuses a command with a pattern that matches no file, such as an unquoted URL with `?`.
 
+use crate::page::blocks;
 use crate::tree::{self, File};
 
 /// Returns true if `commands` have a comment or a pattern outside quotes.
@@ -27,7 +28,7 @@ fn fails_in_zsh(commands: &str) -> bool {
 /// a prompt count.
 fn commands(page: &File) -> Vec<&str> {
     let mut commands = Vec::new();
-    for block in page.text.split("```").skip(1).step_by(2) {
+    for block in blocks(&page.text) {
         match block.split_once('\n') {
             Some(("sh" | "bash" | "zsh" | "shell" | "", text)) => commands.push(text),
             Some(("console", text)) => {

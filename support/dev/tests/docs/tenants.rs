@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::page::blocks;
 use crate::tree;
 
 #[test]
@@ -16,8 +17,7 @@ fn the_checklist_prints_the_tested_code_and_no_other() {
     let page = files.iter().find(|file| file.path == "docs/tenants.md");
     let mut sections = page.unwrap().text.split("\n## ");
     let checklist = sections.find(|section| section.starts_with("The checklist"));
-    let blocks = checklist.unwrap().split("```").skip(1).step_by(2);
-    let printed: BTreeSet<&str> = blocks
+    let printed: BTreeSet<&str> = blocks(checklist.unwrap())
         .filter_map(|block| block.split_once('\n'))
         .filter(|(language, _)| *language != "sh")
         .map(|(_, code)| code)
