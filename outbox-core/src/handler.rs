@@ -206,6 +206,7 @@ pub trait Handler<E: Sync>: Send + Sync + 'static {
 ///
 ///     async fn call(&self, event: &Received<OrderPaid>) -> Result<String, HandlerError> {
 ///         let idempotency_key = event.envelope.id;
+///         // The error is logged and stored, so it must not quote a URL that has a token.
 ///         send_mail(idempotency_key, event.data.order_id)
 ///             .await
 ///             .map_err(|error| HandlerError::Unavailable(error.into()))
@@ -295,7 +296,8 @@ pub type BoxError = Box<dyn Error + Send + Sync>;
 /// fn classify(status: u16) -> HandlerError {
 ///     let problem = format!("the carrier responds with {status}");
 ///     match status {
-///         408 | 409 | 429 | 500.. => HandlerError::Unavailable(problem.into()),
+///         // A redirect or a 401 ends when somebody corrects the address or the key.
+///         300..=399 | 401 | 408 | 409 | 429 | 500.. => HandlerError::Unavailable(problem.into()),
 ///         _ => HandlerError::Reject(problem),
 ///     }
 /// }

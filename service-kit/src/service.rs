@@ -292,13 +292,14 @@ impl Service {
     /// struct Config {
     ///     #[command(flatten)]
     ///     service: service_kit::config::ServiceConfig,
-    ///     #[arg(long, env)]
+    ///     // The URL may have a password, which `--help` would print.
+    ///     #[arg(long, env, hide_env_values = true)]
     ///     mail_url: String,
     /// }
     ///
     /// fn main() -> std::process::ExitCode {
     ///     Service::new("mail-service", "1.0.0").run(async |service, config: Config| {
-    ///         println!("sending mail to {}", config.mail_url);
+    ///         // Add your consumers here, and give their handlers `config.mail_url`.
     ///         service.serve(config.service).await
     ///     })
     /// }

@@ -16,11 +16,16 @@ use outbox_core::{
     CallLimits, DomainEvent, ExternalHandler, HandlerError, Handlers, Received, Transaction,
     timeouts,
 };
+use reqwest::redirect::Policy;
 use reqwest::{Client, StatusCode, Url};
 use serde::{Deserialize, Serialize};
+use service_kit::StartError;
+use service_kit::config::secret;
 use uuid::Uuid;
 
 const DELAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+const URL_SETTING: &str = "FOLLOW_UP_URL";
 
 /// A *timeout*, which is a message that the service schedules for itself.
 #[derive(Debug, Serialize, Deserialize)]
@@ -39,17 +44,38 @@ pub async fn schedule(tx: &mut Transaction, id: Uuid) -> Result<(), outbox_core:
     timeouts::schedule(tx, id, DELAY, &FollowUpDue { parcel_id: id }).await
 }
 
-/// Registers one handler for each type of timeout.
-pub fn handlers(http: Client, url: Option<Url>) -> Handlers {
-    let handler = FollowUpHandler { http, url };
+/// Registers one handler for each type of timeout. Fails if `url_setting` is invalid.
+pub fn handlers(url_setting: Option<String>) -> Result<Handlers, StartError> {
+    let url = url_setting.as_deref().map(read_url).transpose()?;
+    // By default, reqwest follows a redirect with a GET that has no body. If a proxy sent us to its
+    // login page, we would take the 200 of that page for the other system's answer.
+    let mut http = Client::builder().redirect(Policy::none());
+    // A proxy from HTTP_PROXY cannot reach a server on this machine, such as the fake of a test.
+    if let Some("localhost" | "127.0.0.1") = url.as_ref().and_then(Url::host_str) {
+        http = http.no_proxy();
+    }
+    let http = http
+        .build()
+        .map_err(|error| StartError::setting(URL_SETTING, error))?;
+
+    let handler = FollowUpHandler { http, url_setting };
     // Each call may take 10 s, and 16 run at once.
     let limits = CallLimits::from_timeout(Duration::from_secs(10)).with_concurrency(16);
-    Handlers::new().on_external(handler, &limits)
+    Ok(Handlers::new().on_external(handler, &limits))
+}
+
+/// Reads the URL, from a file if the setting has the form `file:PATH`. No error quotes the URL.
+fn read_url(setting: &str) -> Result<Url, StartError> {
+    match Url::parse(&secret(URL_SETTING, setting)?) {
+        Ok(url) if matches!(url.scheme(), "http" | "https") => Ok(url),
+        Ok(_) => Err(StartError::setting(URL_SETTING, "must be an HTTP URL")),
+        Err(error) => Err(StartError::setting(URL_SETTING, error)),
+    }
 }
 
 struct FollowUpHandler {
     http: Client,
-    url: Option<Url>,
+    url_setting: Option<String>,
 }
 
 /// What the other system has decided.
@@ -66,16 +92,20 @@ impl ExternalHandler<FollowUpDue> for FollowUpHandler {
     /// committed. The other system recognises the second call by its idempotency key, so the key
     /// must be the same each time.
     async fn call(&self, timeout: &Received<FollowUpDue>) -> Result<Decision, HandlerError> {
-        let Some(url) = self.url.clone() else {
+        let Some(setting) = &self.url_setting else {
             tracing::info!("FOLLOW_UP_URL is not set, so nobody is asked");
             return Ok(Decision::NotAsked);
         };
+        // Each call reads the URL again, so that you can replace a key in it without a restart.
+        let url = read_url(setting).map_err(|error| HandlerError::Unavailable(error.into()))?;
         let key = timeout.envelope.id;
         let request = self
             .http
             .post(url)
             .header("Idempotency-Key", key.to_string());
         let response = request.json(&timeout.data).send().await;
+        // The error is logged and stored, and would otherwise quote the URL with any token in it.
+        let response = response.map_err(reqwest::Error::without_url);
         let response = response.map_err(|error| HandlerError::Unavailable(error.into()))?;
         let status = response.status();
         // This line gets the correlation id and the ids of the event and its aggregate by itself.
@@ -124,6 +154,8 @@ fn decision_of(status: StatusCode) -> Result<Decision, HandlerError> {
         // A later try can succeed, so these are retried without a limit. A 409 often says that the
         // first request with this key is still in flight.
         408 | 409 | 429 | 500.. => Err(HandlerError::Unavailable(problem.into())),
+        // A wrong address or key is no fault of the event, and somebody will correct the setting.
+        300..=399 | 401 => Err(HandlerError::Unavailable(problem.into())),
         // Our request is wrong, and would stay wrong in every retry. An operator gets a dead letter.
         _ => Err(HandlerError::Reject(problem)),
     }

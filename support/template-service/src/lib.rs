@@ -47,8 +47,9 @@ pub fn run() -> ExitCode {
 /// Adds the parts of the service that may depend on the settings, and then serves until shutdown.
 /// The commands `migrate` and `health` do not call this function.
 async fn start(service: Service, config: Config) -> Result<ExitCode, StartError> {
+    let follow_up = follow_up::handlers(config.follow_up_url)?;
     service
-        .with_timeouts(|_| follow_up::handlers(reqwest::Client::new(), config.follow_up_url))
+        .with_timeouts(|_| follow_up)
         // dev: for each consumed stream
         .with_consumer(samples::subscription(), |_| samples::handlers())
         // dev: end
@@ -59,14 +60,3 @@ async fn start(service: Service, config: Config) -> Result<ExitCode, StartError>
         .serve(config.service)
         .await
 }
-// dev: only in the template
-
-#[cfg(test)]
-mod tests {
-    /// A team's test creates handlers, and so their clients, before any code of the library runs.
-    #[test]
-    fn an_http_client_needs_no_installed_crypto_provider() {
-        reqwest::Client::builder().build().unwrap();
-    }
-}
-// dev: end

@@ -17,6 +17,11 @@ fn harness() -> Harness {
     // dev: end
 }
 
+/// What the other system gets for the parcel `id`, which is also the payload of the timeout.
+fn follow_up_body(id: Uuid) -> serde_json::Value {
+    json!({"parcel_id": id})
+}
+
 /// A *scenario* gets a new id, sends requests and events, and asserts the result. `assert_survives`
 /// runs the scenario with repeated requests, with a crash at each step, and under random faults.
 ///
@@ -45,7 +50,7 @@ mod scenarios {
                 other_system.assert_effects(id, 1);
                 let effect = &other_system.effects(id)[0];
                 assert_eq!(effect.path, "/");
-                assert_eq!(effect.body, json!({"parcel_id": id}));
+                assert_eq!(effect.body, follow_up_body(id));
             })
             .await;
     }
@@ -119,7 +124,7 @@ mod scenarios {
                 other_system.assert_effects(id, 1);
                 let effect = &other_system.effects(id)[0];
                 assert_eq!(effect.path, "/");
-                assert_eq!(effect.body, json!({"parcel_id": id}));
+                assert_eq!(effect.body, follow_up_body(id));
             })
             .await;
     }
@@ -136,37 +141,56 @@ async fn migrated_database() -> PgPool {
     db
 }
 
-/// A plain `?` on a request gives `HandlerError::Retry`, which uses up the event's attempts. The
-/// failures in a scenario are too short to show that, so test each call to another system like this.
-#[tokio::test]
-async fn a_follow_up_outlasts_a_long_outage_of_the_other_system() {
+/// The failures in a scenario are short, so test each call to another system like this too.
+mod long_failures {
     use outbox_core::Outcome;
     use outbox_core::config::ConsumerConfig;
     use outbox_core::testing::TestInbox;
 
-    let id = Uuid::now_v7();
-    let timeout = FollowUpDue { parcel_id: id };
-    let overloaded = ThirdParty::start(|| json!({})).await;
-    overloaded.refuse(id, reqwest::StatusCode::SERVICE_UNAVAILABLE, json!({}));
-    let unreachable = "http://127.0.0.1:1";
-    for url in [overloaded.url(), unreachable] {
-        let http = test_support::http_client();
-        let handlers = template_service::follow_up::handlers(http, Some(url.parse().unwrap()));
+    use super::*;
+
+    /// Uses up all attempts of a follow-up at `url`. Returns what has become of it, and its errors.
+    async fn follow_up(id: Uuid, url: &str) -> (Outcome, String) {
+        let handlers = template_service::follow_up::handlers(Some(url.to_owned())).unwrap();
         let db = migrated_database().await;
         let inbox = TestInbox::new(db, handlers).await.unwrap();
+        let timeout: FollowUpDue = serde_json::from_value(follow_up_body(id)).unwrap();
         inbox.deliver(id, 1, &timeout).await.unwrap();
         for _ in 0..ConsumerConfig::default().max_attempts {
             inbox.retry_parked().await.unwrap();
         }
-
         // A second delivery tells us what has become of the first.
         let outcome = inbox.deliver(id, 1, &timeout).await.unwrap();
-        let errors = inbox.errors().await.unwrap();
+        (outcome, inbox.errors().await.unwrap().join("; "))
+    }
+
+    /// A plain `?` on a request gives `HandlerError::Retry`, which uses up the event's attempts.
+    #[tokio::test]
+    async fn a_follow_up_outlasts_a_long_outage_and_its_error_has_no_secret() {
+        let unreachable = "http://user:secret@127.0.0.1:1/secret?token=secret";
+        let (outcome, errors) = follow_up(Uuid::now_v7(), unreachable).await;
         assert_eq!(
             outcome,
             Outcome::Parked,
-            "an outage must give HandlerError::Unavailable: {errors:?}"
+            "an outage must give HandlerError::Unavailable: {errors}"
         );
+        assert!(!errors.contains("secret"), "the URL has leaked: {errors}");
+    }
+
+    #[tokio::test]
+    async fn a_follow_up_waits_if_a_later_try_can_succeed() {
+        let other_system = ThirdParty::start(|| json!({})).await;
+        for (status, expected) in [
+            (302_u16, Outcome::Parked), // the page behind the redirect answers 200
+            (401, Outcome::Parked),
+            (403, Outcome::Dead),
+            (503, Outcome::Parked),
+        ] {
+            let id = Uuid::now_v7();
+            other_system.refuse(id, status.try_into().unwrap(), json!({}));
+            let (outcome, errors) = follow_up(id, other_system.url()).await;
+            assert_eq!(outcome, expected, "after the status {status}: {errors}");
+        }
     }
 }
 

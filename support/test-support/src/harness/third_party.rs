@@ -4,12 +4,18 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
+use axum::http::header::LOCATION;
 use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::response::IntoResponse;
+use axum::routing::get;
 use axum::{Json, Router};
 use serde_json::Value;
 use uuid::Uuid;
 
 use crate::FakeServer;
+
+/// Where a redirect leads.
+const LOGIN_PAGE: &str = "/third-party/login";
 
 /// An HTTP server that acts once for each value of the header `Idempotency-Key`, as a real provider
 /// does. A request without that header acts each time.
@@ -81,10 +87,11 @@ impl ThirdParty {
             // A refusal comes before the failures, so that the last error of a handler that retries
             // for ever names the refusal.
             if let Some((status, response)) = shared.lock().unwrap().refusal(&key, &request) {
-                return Ok((status, Json(response)));
+                let location = status.is_redirection().then_some([(LOCATION, LOGIN_PAGE)]);
+                return (status, location, Json(response)).into_response();
             }
             match requests.fetch_add(1, Ordering::Relaxed) % 4 {
-                0 => return Err(StatusCode::SERVICE_UNAVAILABLE),
+                0 => return StatusCode::SERVICE_UNAVAILABLE.into_response(),
                 // A route cannot close its connection, except by ending the connection's task.
                 2 => std::panic::resume_unwind(Box::new(())),
                 _ => {}
@@ -96,9 +103,11 @@ impl ThirdParty {
                 effects.push(request);
                 respond()
             });
-            Ok((StatusCode::OK, Json(response.clone())))
+            Json(response.clone()).into_response()
         };
-        let router = Router::new().fallback(act);
+        let router = Router::new()
+            .route(LOGIN_PAGE, get(async || "Please log in."))
+            .fallback(act);
         let server = FakeServer::start(|listener| axum::serve(listener, router)).unwrap();
         Self {
             url: server.url(),
@@ -115,6 +124,8 @@ impl ThirdParty {
     /// From now on, refuses each new request that has `id` in its path or body. Such a request has no
     /// effect, and gets `status` with the JSON `response`. For example, a payment provider may
     /// answer a declined card with 402 and `{"code": "card_declined"}`.
+    ///
+    /// A redirect such as 302 leads to a login page that answers 200, as that of a proxy does.
     pub fn refuse(&self, id: Uuid, status: StatusCode, response: Value) {
         let refusals = &mut self.state.lock().unwrap().refusals;
         refusals.insert(id.to_string(), (status, response));
