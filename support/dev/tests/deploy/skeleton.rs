@@ -1,7 +1,7 @@
-//! Dependabot updates this repository's images and actions, but does not see the skeleton from which
-//! `cargo dev init` makes a team's repository.
+//! The skeleton from which `cargo dev init` makes a team's repository.
 
 use std::collections::BTreeSet;
+use std::process::Command;
 
 use test_support::workspace;
 
@@ -15,6 +15,7 @@ fn values(path: &str, keyword: &str) -> anyhow::Result<BTreeSet<String>> {
     Ok(values.map(str::to_owned).collect())
 }
 
+/// Dependabot updates this repository's images and actions, but does not see the skeleton.
 #[test]
 fn the_skeleton_has_the_images_and_actions_of_this_repository() -> anyhow::Result<()> {
     for (path, keyword) in [
@@ -29,6 +30,36 @@ fn the_skeleton_has_the_images_and_actions_of_this_repository() -> anyhow::Resul
             values(&copy, keyword)?,
             ours,
             "give {copy} the versions of {path}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn git_adds_no_file_with_passwords_here_or_in_a_new_repository() -> anyhow::Result<()> {
+    for rules in [".gitignore", "support/dev/skeleton/.gitignore"] {
+        let repository = tempfile::tempdir()?;
+        let root = repository.path();
+        std::fs::copy(workspace().join(rules), root.join(".gitignore"))?;
+        std::fs::create_dir(root.join("shipping-service"))?;
+        for file in [".env", "shipping.env", "shipping-service/dev.env"] {
+            std::fs::write(root.join(file), "")?;
+        }
+        let git = |line: &str| {
+            Command::new("git")
+                .args(line.split(' '))
+                .current_dir(root)
+                .output()
+        };
+        git("init")?;
+
+        // Unlike `git add`, this ignores the rules that you may have for all your repositories.
+        let added = git("ls-files --others --exclude-from=.gitignore")?;
+
+        assert_eq!(
+            String::from_utf8(added.stdout)?,
+            ".gitignore\nshipping-service/dev.env\n",
+            "{rules}"
         );
     }
     Ok(())
