@@ -34,4 +34,6 @@ jobs:
       - run: cargo dev sqlx --check
       - run: cargo test --workspace -- --include-ignored
       - run: CARGO_HOME=target/docker cargo fetch
-      - run: docker compose up --build --wait
+      # Until you have a service, the web UI has no database to show, and compose cannot start.
+      - if: hashFiles('*-service/Cargo.toml') != ''
+        run: docker compose up --build --wait
