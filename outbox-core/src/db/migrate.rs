@@ -4,6 +4,7 @@
 //! session, and every later migrator would wait for ever. So each migration runs in a transaction
 //! that holds the lock itself.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use sqlx::migrate::{Migrate, MigrateError, Migration, Migrator};
@@ -98,7 +99,8 @@ pub fn migrations() -> Migrator {
 /// # Errors
 /// [`SetupError::Unsupported`] if an applied migration has changed, or if one is marked
 /// `no-transaction` and `db` leads to a pooler. You also get that error if such a migration fails,
-/// because somebody must remove what it has left behind before it may run again.
+/// because somebody must remove what it has left behind before it may run again. Any other
+/// migration gives that error if it is at fault itself, as a unique index on duplicates is.
 pub async fn run_migrations(db: &PgPool, migrations: &Migrator) -> Result<(), SetupError> {
     let deadline = Instant::now() + MIGRATION_TIMEOUT;
     let run_all = async {
@@ -147,9 +149,22 @@ async fn run_next(
     if !has_table(&mut tx, all).await? {
         tx.ensure_migrations_table(&all.table_name).await?;
     }
-    tx.apply(&all.table_name, next).await?;
-    tx.commit().await?;
-    Ok(true)
+    let apply = async {
+        tx.apply(&all.table_name, next).await?;
+        // A deferred constraint fails only here.
+        Ok(tx.commit().await?)
+    };
+    match apply.await {
+        Ok(()) => Ok(true),
+        // A starting service would try again every second. Each try locks the table against the
+        // release that is running, and may leave a dead copy of every row behind.
+        Err(error) if would_fail_again(&error) => Err(SetupError::Unsupported(format!(
+            "the migration {} has failed and was rolled back, so correct the migration or the existing rows: {}",
+            name(next),
+            error_chain(&error)
+        ))),
+        Err(error) => Err(error),
+    }
 }
 
 /// Runs a migration that is marked `no-transaction`, unless another process runs it first.
@@ -294,15 +309,36 @@ fn name(migration: &Migration) -> String {
 
 /// Returns true after a lock timeout, and if the migration was the victim of a deadlock.
 fn is_lock_conflict(error: &SetupError) -> bool {
-    let (SetupError::Database(cause)
-    | SetupError::Migrate(
-        MigrateError::Execute(cause) | MigrateError::ExecuteMigration(cause, _),
-    )) = error
-    else {
-        return false;
-    };
-    cause
-        .as_database_error()
-        .and_then(|error| error.code())
-        .is_some_and(|code| code == "55P03" || code == "40P01")
+    matches!(sqlstate(error).as_deref(), Some("55P03" | "40P01"))
+}
+
+/// Returns true if PostgreSQL has refused a migration, and waiting cannot change that. The codes
+/// are listed in <https://www.postgresql.org/docs/current/errcodes-appendix.html>.
+///
+/// `DbErrorClass` does not fit here. For example, a missing column is transient for a handler,
+/// because a migration may add it, but nothing adds it for the migration itself.
+fn would_fail_again(error: &SetupError) -> bool {
+    const MAY_PASS: [&str; 9] = [
+        "08",    // the connection has failed
+        "25006", // the server is read-only, as during a failover
+        "25P03", // this process has stood still for a minute
+        "40",    // a deadlock
+        "42501", // a privilege is missing, which an administrator may still grant
+        "53",    // the server lacks a resource, such as disk space
+        "55P03", // a lock timeout
+        "57",    // the server stops, or the statement was cancelled
+        "OB",    // the write barrier holds back an event that the migration appends
+    ];
+    sqlstate(error).is_some_and(|code| !MAY_PASS.iter().any(|start| code.starts_with(start)))
+}
+
+/// Returns `None` for an error that is not from PostgreSQL, such as a broken connection.
+fn sqlstate(error: &SetupError) -> Option<Cow<'_, str>> {
+    match error {
+        SetupError::Database(cause)
+        | SetupError::Migrate(
+            MigrateError::Execute(cause) | MigrateError::ExecuteMigration(cause, _),
+        ) => cause.as_database_error()?.code(),
+        _ => None,
+    }
 }

@@ -67,6 +67,33 @@ async fn a_migration_that_deadlocks_with_a_request_tries_again() {
     await_rows(&db, "SELECT count(note) FROM keys", &["0"]).await;
 }
 
+/// A service ends its start after `SetupError::Unsupported`, and tries again after any other error.
+#[tokio::test]
+async fn a_migration_fails_for_good_unless_waiting_can_help() {
+    let db = database(Postgres::shared().await.unwrap()).await;
+    let orders = "CREATE TABLE orders (id int PRIMARY KEY, note text, parent int REFERENCES orders INITIALLY DEFERRED);
+                  INSERT INTO orders VALUES (1, 'same'), (2, 'same')";
+    run(&db, orders).await;
+    for (sql, is_final) in [
+        ("CREATE UNIQUE INDEX ON orders (note)", true),
+        ("ALTER TABLE orders ALTER parent SET NOT NULL", true),
+        ("UPDATE orders SET parent = note::int", true),
+        ("UPDATE orders SET parent = 3", true),
+        ("UPDATE orders SET parent = 1; TRUNCATE orders", true),
+        ("UPDATE orders SET colour = 'red'", true),
+        ("DO $$ BEGIN RAISE 'our own check'; END $$", true),
+        ("SELECT pg_terminate_backend(pg_backend_pid())", false),
+        ("SET TRANSACTION READ ONLY; DELETE FROM orders", false),
+        ("SET LOCAL ROLE pg_monitor; DELETE FROM orders", false),
+        ("DO $$ BEGIN RAISE disk_full; END $$", false),
+    ] {
+        let error = run_migrations(&db, &migrator(sql)).await.unwrap_err();
+
+        let is_unsupported = matches!(error, SetupError::Unsupported(_));
+        assert_eq!(is_unsupported, is_final, "{sql}: {error:?}");
+    }
+}
+
 #[tokio::test]
 async fn processes_that_start_at_once_run_the_first_migration_once() {
     let db = database(Postgres::shared().await.unwrap()).await;

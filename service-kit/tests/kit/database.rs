@@ -115,6 +115,28 @@ async fn a_table_of_the_application_with_a_name_of_the_library_is_refused_before
 }
 
 #[tokio::test]
+async fn a_migration_that_cannot_succeed_ends_the_start_after_one_try() {
+    let nats = Nats::shared().await.unwrap();
+    let url = new_database("parcels").await.unwrap();
+    let db = PgPool::connect(&url).await.unwrap();
+    // A rollback does not undo `nextval`, so the sequence counts the tries.
+    let refuse = "CREATE SEQUENCE tries;
+                  CREATE FUNCTION refuse() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN
+                      IF to_regclass('parcels') IS NULL THEN RETURN; END IF;
+                      PERFORM nextval('tries');
+                      RAISE unique_violation USING MESSAGE = 'two rows are the same';
+                  END $$;
+                  CREATE EVENT TRIGGER refuse ON ddl_command_end EXECUTE FUNCTION refuse()";
+    run(&db, refuse).await;
+
+    let service = start_on(&url, nats).await;
+
+    assert_startup_error(&service, "the migration 0001 (parcels) has failed").await;
+    assert_startup_error(&service, "two rows are the same").await;
+    await_rows(&db, "SELECT last_value FROM tries", &["1"]).await;
+}
+
+#[tokio::test]
 async fn a_row_the_database_refuses_to_remove_is_logged_and_measured() {
     let (service, database) = start_without_broker(TEMPLATE, &[]).await;
     let mut db = PgConnection::connect(&database).await.unwrap();
