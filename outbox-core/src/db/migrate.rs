@@ -240,8 +240,8 @@ fn set_all(command: &str) -> String {
         .concat()
 }
 
-/// Fails with [`SetupError::Unsupported`] if the database has other migrations under the same
-/// numbers. It writes nothing.
+/// Fails with [`SetupError::Unsupported`] if two of `migrations` have the same number, or if the
+/// database has other migrations under the same numbers. It writes nothing.
 pub async fn check_migrations(db: &PgPool, migrations: &Migrator) -> Result<(), SetupError> {
     first_pending(&mut *db.acquire().await?, migrations).await?;
     Ok(())
@@ -255,18 +255,20 @@ pub async fn ensure_migrated(db: &PgPool, migrations: &Migrator) -> Result<(), S
     }
 }
 
-/// Fails if the database has run a migration with the number of one of `migrations` and another
-/// text.
+/// Fails if two of `migrations` have the same number, or if the database has run a migration with
+/// the number of one of them and another text.
 async fn first_pending<'a>(
     connection: &mut PgConnection,
     migrations: &'a Migrator,
 ) -> Result<Option<&'a Migration>, SetupError> {
     // A reversible migration has two files under one number. Only `sqlx migrate revert` runs the second.
-    let mut forward = migrations
+    let forward: Vec<&Migration> = migrations
         .iter()
-        .filter(|migration| migration.migration_type.is_up_migration());
+        .filter(|migration| migration.migration_type.is_up_migration())
+        .collect();
+    ensure_numbers_differ(&forward)?;
     if !has_table(connection, migrations).await? {
-        return Ok(forward.next());
+        return Ok(forward.first().copied());
     }
     let applied = connection
         .list_applied_migrations(&migrations.table_name)
@@ -282,7 +284,8 @@ async fn first_pending<'a>(
             Some(_) => {
                 return Err(SetupError::Unsupported(format!(
                     "the database has other migrations than this program: {} in {} differs. If you have edited that file, \
-                     undo the edit and put the change into a new migration. Otherwise the database belongs to another service",
+                     undo the edit and put the change into a new migration. Otherwise the database has run the migration \
+                     of another branch under that number, or belongs to another service",
                     name(migration),
                     migrations.table_name
                 )));
@@ -290,6 +293,24 @@ async fn first_pending<'a>(
         }
     }
     Ok(pending)
+}
+
+/// Two branches can each add a migration 0002, and git merges them without a conflict. We would run
+/// the first, and then take the second for an edited copy of it.
+fn ensure_numbers_differ(sorted: &[&Migration]) -> Result<(), SetupError> {
+    let file = |migration: &Migration| {
+        let description = migration.description.replace(' ', "_");
+        let ending = migration.migration_type.suffix();
+        format!("{:04}_{description}{ending}", migration.version)
+    };
+    match sorted.array_windows().find(|[a, b]| a.version == b.version) {
+        None => Ok(()),
+        Some([a, b]) => Err(SetupError::Unsupported(format!(
+            "the migrations {} and {} have the same number: give a new number to the one that you have not deployed",
+            file(a),
+            file(b)
+        ))),
+    }
 }
 
 /// Returns true if the table exists in which sqlx records `migrations`.

@@ -95,6 +95,32 @@ async fn a_migration_fails_for_good_unless_waiting_can_help() {
 }
 
 #[tokio::test]
+async fn two_migrations_with_one_number_are_named_before_any_migration_runs() {
+    let db = database(Postgres::shared().await.unwrap()).await;
+    let folder = test_support::private_folder("migrations").unwrap();
+    for (file, sql) in [
+        ("0001_orders.sql", "CREATE TABLE orders ()"),
+        ("0002_add_note.sql", "ALTER TABLE orders ADD note text"),
+        ("0002_add_size.sql", "ALTER TABLE orders ADD size int"),
+    ] {
+        std::fs::write(folder.path().join(file), sql).unwrap();
+    }
+    let migrator = Migrator::new(folder.path()).await.unwrap();
+
+    let checked = check_migrations(&db, &migrator).await;
+    let migrated = run_migrations(&db, &migrator).await;
+
+    for result in [checked, migrated] {
+        let Err(SetupError::Unsupported(reason)) = result else {
+            panic!("{result:?}");
+        };
+        assert!(reason.contains("0002_add_note.sql"), "{reason}");
+        assert!(reason.contains("0002_add_size.sql"), "{reason}");
+    }
+    await_rows(&db, "SELECT to_regclass('orders') IS NULL", &["t"]).await;
+}
+
+#[tokio::test]
 async fn processes_that_start_at_once_run_the_first_migration_once() {
     let db = database(Postgres::shared().await.unwrap()).await;
     let migrator = migrator("CREATE TABLE orders ()");
