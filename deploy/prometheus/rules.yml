@@ -121,6 +121,19 @@ groups:
           summary: "{{ $labels.service }}: {{ $value }} messages are waiting, but {{ $labels.consumer }} is not handling any"
           runbook_url: docs/runbook.md#inboxnotconsuming
 
+      # A service that cannot read its stream cannot read its lag either, so the two alerts above stay silent. One
+      # instance that reads is enough. Without last_over_time, a failed scrape or a restart would end the alert. Its
+      # two minutes must stay below `for`, or a subscription that you have removed would fire the alert.
+      - alert: InboxCannotRead
+        expr: |
+          group by (namespace, service, consumer) (last_over_time(inbox_consumer_reading[2m]) == 0)
+          unless on (namespace, service, consumer) inbox_consumer_reading == 1
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.service }}: {{ $labels.consumer }} cannot read its stream"
+          runbook_url: docs/runbook.md#inboxcannotread
+
       - alert: InboxDeadLetters
         expr: max by (namespace, service) (inbox_dead_letters) > 0
         for: 1m

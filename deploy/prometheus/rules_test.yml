@@ -202,6 +202,31 @@ tests:
               summary: "new: 1 messages are waiting, but reader is not handling any"
               runbook_url: docs/runbook.md#inboxnotconsuming
 
+  - name: a consumer that cannot read fires until it reads; a restart, a deploy or a removed subscription does not
+    interval: 1m
+    input_series:
+      - { series: 'inbox_consumer_reading{service="revoked", consumer="reader", instance="1"}', values: 1 0x7 stale }
+      - { series: 'inbox_consumer_reading{service="revoked", consumer="reader", instance="2"}', values: _x10 0 0 1x5 }
+      - { series: 'inbox_consumer_reading{service="revoked", consumer="other", instance="1"}', values: 1x20 }
+      - { series: 'inbox_consumer_reading{service="revoked", consumer="reader", namespace="healthy"}', values: 1x20 }
+      - { series: 'inbox_consumer_reading{service="restart", consumer="reader"}', values: 1 0 0 0 1x20 }
+      - { series: 'inbox_consumer_reading{service="deploy", consumer="reader", instance="1"}', values: 1 1 0 stale }
+      - { series: 'inbox_consumer_reading{service="deploy", consumer="reader", instance="2"}', values: _ 0 1x20 }
+      - { series: 'inbox_consumer_reading{service="one-of-two", consumer="reader", instance="1"}', values: 0x20 }
+      - { series: 'inbox_consumer_reading{service="one-of-two", consumer="reader", instance="2"}', values: 1x20 }
+      - { series: 'inbox_consumer_reading{service="removed", consumer="reader"}', values: 1 0 stale }
+    alert_rule_test:
+      - { alertname: InboxCannotRead, eval_time: 5m, exp_alerts: [] }
+      - alertname: InboxCannotRead
+        eval_time: 6m
+        exp_alerts: &cannot_read
+          - exp_labels: { service: revoked, consumer: reader, severity: critical }
+            exp_annotations:
+              summary: "revoked: reader cannot read its stream"
+              runbook_url: docs/runbook.md#inboxcannotread
+      - { alertname: InboxCannotRead, eval_time: 11m, exp_alerts: *cannot_read }
+      - { alertname: InboxCannotRead, eval_time: 12m, exp_alerts: [] }
+
   - name: a dead letter fires until it is gone
     interval: 1m
     input_series:

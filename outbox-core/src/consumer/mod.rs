@@ -94,6 +94,7 @@ use crate::nats::broker::{Broker, BrokerError};
 use crate::outbox::Outbox;
 use crate::outbox::admission::Decision;
 use crate::telemetry::health::Health;
+use crate::telemetry::metric::READING;
 use crate::util::sync::resume_panic;
 use crate::util::wakeup::Wakeup;
 
@@ -228,6 +229,11 @@ impl Consumer {
     /// Fetches messages until the shutdown. After each error and each reconnect, the loop checks
     /// the durable consumer again, because the broker may have lost or changed it.
     async fn fetch_loop(&self, broker: &Broker, tasks: &mut JoinSet<()>) {
+        // While we cannot read the stream, we cannot read our lag either, so only this gauge shows
+        // that messages may be expiring.
+        let is_reading =
+            metrics::gauge!(READING, "consumer" => self.subscription().durable.clone());
+        is_reading.set(0.0);
         // A copy of the database must not take the original's messages: see `recovery::peers`.
         let is_granted = |decision| decision == Decision::Granted;
         self.processor.admission().wait_for(is_granted).await;
@@ -248,6 +254,7 @@ impl Consumer {
                 while !self.processor.stopped.is_cancelled() {
                     self.fetch(broker, &durable, &window, tasks).await?;
                     self.health.recover(&component);
+                    is_reading.set(1.0);
                     failures = 0;
                 }
                 Ok(())
@@ -256,6 +263,7 @@ impl Consumer {
                 result = fetch => result,
                 () = broker.connected_after(connection) => Ok(()),
             };
+            is_reading.set(0.0);
             match result {
                 // The client has reconnected, or the shutdown has begun. Neither is a failure.
                 Ok(()) => continue,

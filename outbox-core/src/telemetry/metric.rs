@@ -74,6 +74,7 @@ metrics_table! {
     DEAD_LETTERS: Gauge "inbox_dead_letters" [] "Dead letters, for an operator to retry or discard. Capped at 10,000.";
     PENDING: Gauge "inbox_consumer_pending_messages" ["consumer"] "Messages of the stream not delivered to the consumer yet.";
     ACK_PENDING: Gauge "inbox_consumer_ack_pending_messages" ["consumer"] "Messages delivered and not acknowledged yet.";
+    READING: Gauge "inbox_consumer_reading" ["consumer"] "1 while this process can pull messages from the stream, even if there are none, and 0 while it cannot.";
     INCIDENTS: Gauge "data_loss_incidents" ["kind"] "Incidents that are open, or were detected within the last hour.";
     SECOND_DATABASE: Gauge "outbox_second_database" [] "1 while this process does no work because the other instances of its service use another database.";
     RETENTION_LAG: Gauge "retention_lag_seconds" ["table"] "How long the table's oldest row is overdue for deletion; 0 if none.";

@@ -10,14 +10,15 @@ use reqwest::{StatusCode, Url};
 use sqlx::{Connection, PgConnection, PgPool};
 use test_support::rows::insert_published;
 use test_support::{
-    FakeServer, Nats, Postgres, Prometheus, Proxy, Target, await_rows, eventually, free_port,
-    http_client,
+    FakeServer, Nats, Postgres, Prometheus, Proxy, TEMPLATE, Target, await_rows, eventually,
+    free_port, http_client, new_database,
 };
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::http::order_of;
 use crate::support::monitoring::{alerts, dashboard_queries, read, without_variables};
+use crate::support::nats_users::config_with;
 use crate::support::orders::publish_order_created;
 
 /// The slowest alerts have an age threshold of one minute.
@@ -325,6 +326,7 @@ impl Fixture {
         self.fires_while("OutboxBacklogGrowing", "isolated", place_orders)
             .await;
         self.fires("OutboxEventsLate", "isolated").await;
+        self.fires("InboxCannotRead", "isolated").await;
 
         self.isolated_nats.restart().await.unwrap();
         eventually(ALERT_TIMEOUT, "alerts end with their fault", async || {
@@ -475,4 +477,51 @@ async fn every_alert_fires_on_its_fault_and_none_fires_without_one() {
         alerts(),
         "every alert has a fault here"
     );
+}
+
+/// The service is the template, with the NATS user that a generated service gets. It has no traffic.
+#[tokio::test]
+#[ignore = "needs Prometheus"]
+async fn an_alert_lasts_as_long_as_a_service_cannot_read_its_stream() {
+    let working = config_with(&["support/template-service/deploy/nats.conf"]);
+    let other_password = working.replace("template-secret", "another-secret");
+    let no_permission = working.replace("CONSUMER.MSG.NEXT.SAMPLES", "CONSUMER.MSG.NEXT.OTHER");
+    let nats = Nats::single(&other_password).await.unwrap();
+    let samples = async_nats::jetstream::stream::Config {
+        name: "SAMPLES".to_owned(),
+        subjects: vec!["samples.*".to_owned()],
+        ..Default::default()
+    };
+    let jetstream = nats.jetstream().await.unwrap();
+    jetstream.create_stream(samples).await.unwrap();
+    let database = new_database("template").await.unwrap();
+    let settings = [
+        ("DATABASE_URL", database.as_str()),
+        ("NATS_URL", nats.url()),
+        ("NATS_USER", "template-service"),
+        ("NATS_PASSWORD", "template-secret"),
+    ];
+    let service = Service::start(TEMPLATE, &settings).await.unwrap();
+    let rules = accelerate(&read("deploy/prometheus/rules.yml"));
+    let targets = [target(TEMPLATE, &service)];
+    let prometheus = Prometheus::start(&targets, &rules).await.unwrap();
+
+    let alert = ("InboxCannotRead".to_owned(), TEMPLATE.to_owned());
+    for (state, config, fires) in [
+        ("the password is wrong", &other_password, true),
+        ("the password is right", &working, false),
+        ("the password is revoked", &other_password, true),
+        ("the password is back", &working, false),
+        ("a permission is missing", &no_permission, true),
+        ("the permission is back", &working, false),
+    ] {
+        nats.reload_with(config).await.unwrap();
+        eventually(ALERT_TIMEOUT, state, async || {
+            match prometheus.firing().await {
+                Ok(firing) if firing.contains(&alert) == fires => Ok(()),
+                other => Err(other),
+            }
+        })
+        .await;
+    }
 }
