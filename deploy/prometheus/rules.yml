@@ -306,13 +306,7 @@ groups:
       # In general, one stuck event is only a warning. But if that event is `PaymentCaptured` or `OrderCancelled`, a
       # customer has paid for an order that is not paid. The gauges do not know an event's type, so every event counts.
       #
-      # The parked events of payment-service are left out, because they normally wait for the gateway. The last two
-      # conditions find a service that cannot read its stream, and so cannot report its lag either. They use `changes`
-      # of the sum, because in a library older than 0.4.6, the counter of deliveries begins with 1, and so has no rate.
-      #
-      # Those two conditions need both services in the same namespace, and fire all the time otherwise. If each service
-      # has a namespace of its own, write `unless on ()` in both. With several such installations, also copy the rule
-      # for each, and name the right namespace in each selector.
+      # The parked events of payment-service are left out, because they normally wait for the gateway.
       - alert: OrdersStuck
         expr: |
           group by (namespace, service) (
@@ -320,10 +314,6 @@ groups:
             or inbox_dead_letters{service=~"order-service|payment-service"} > 0
             or inbox_gaps{service="payment-service"} > 0
             or inbox_parked_events{service="order-service"} > 0
-            or (rate(outbox_append_to_ack_seconds_count{service="payment-service"}[3m]) > 0
-              unless on (namespace) changes(sum by (namespace) (inbox_deliveries_total{consumer="order-service"})[3m:]) > 0)
-            or (rate(outbox_append_to_ack_seconds_count{service="order-service"}[3m]) > 0
-              unless on (namespace) changes(sum by (namespace) (inbox_deliveries_total{consumer="payment-service"})[3m:]) > 0)
           )
         for: 5m
         labels: { severity: critical }

@@ -318,43 +318,12 @@ tests:
               summary: "payment-service: events from or to this service are stuck, so customers may have paid for orders that are pending or cancelled"
               runbook_url: docs/runbook.md#ordersstuck
 
-  - name: events that the other service does not receive are critical, whether it has stopped reading or has never read
+  - name: orders are not stuck because a subscription has a new name
     interval: 1m
     input_series:
-      - { series: 'outbox_append_to_ack_seconds_count{service="payment-service"}', values: 0+5x20 }
-      - { series: 'inbox_deliveries_total{service="order-service", consumer="order-service"}', values: 0+5x6 30x14 }
       - { series: 'outbox_append_to_ack_seconds_count{service="order-service"}', values: 0+5x20 }
-      - { series: 'inbox_deliveries_total{service="payment-service", consumer="timeouts"}', values: 0+5x20 }
+      - { series: 'inbox_deliveries_total{service="payment-service", consumer="payment-service-2"}', values: 0+5x20 }
     alert_rule_test:
-      - alertname: OrdersStuck
-        eval_time: 10m
-        exp_alerts:
-          - exp_labels: { service: order-service, severity: critical }
-            exp_annotations:
-              summary: "order-service: events from or to this service are stuck, so customers may have paid for orders that are pending or cancelled"
-              runbook_url: docs/runbook.md#ordersstuck
-      - alertname: OrdersStuck
-        eval_time: 15m
-        exp_alerts:
-          - exp_labels: { service: order-service, severity: critical }
-            exp_annotations:
-              summary: "order-service: events from or to this service are stuck, so customers may have paid for orders that are pending or cancelled"
-              runbook_url: docs/runbook.md#ordersstuck
-          - exp_labels: { service: payment-service, severity: critical }
-            exp_annotations:
-              summary: "payment-service: events from or to this service are stuck, so customers may have paid for orders that are pending or cancelled"
-              runbook_url: docs/runbook.md#ordersstuck
-
-  - name: a quiet shop whose payments each reach another new instance is not stuck
-    interval: 1m
-    input_series:
-      - { series: 'outbox_append_to_ack_seconds_count{service="payment-service"}', values: 7 8 8 9 9 10 10 11x10 }
-      - { series: 'inbox_deliveries_total{consumer="order-service", instance="1"}', values: _ 1x16 }
-      - { series: 'inbox_deliveries_total{consumer="order-service", instance="2"}', values: _x3 1x14 }
-      - { series: 'inbox_deliveries_total{consumer="order-service", instance="3"}', values: _x5 1x12 }
-      - { series: 'inbox_deliveries_total{consumer="order-service", instance="4"}', values: _x7 1x10 }
-    alert_rule_test:
-      - { alertname: OrdersStuck, eval_time: 7m, exp_alerts: [] }
       - { alertname: OrdersStuck, eval_time: 15m, exp_alerts: [] }
 
   - name: declines fire when they are both many and the majority
@@ -645,8 +614,6 @@ tests:
   - name: a consumer that hangs fires beside a healthy installation
     interval: 1m
     input_series:
-      - { series: 'outbox_append_to_ack_seconds_count{namespace="faulty", service="order-service"}', values: 0+5x25 }
-      - { series: 'outbox_append_to_ack_seconds_count{namespace="healthy", service="order-service"}', values: 0+5x25 }
       - { series: 'inbox_deliveries_total{namespace="healthy", service="payment-service", consumer="payment-service"}', values: 0+5x25 }
       - { series: 'inbox_deliveries_total{namespace="faulty", service="payment-service", consumer="payment-service"}', values: 7x25 }
       - { series: 'inbox_consumer_pending_messages{namespace="faulty", service="payment-service", consumer="payment-service"}', values: 0+5x25 }
@@ -661,35 +628,10 @@ tests:
             exp_annotations:
               summary: "payment-service: 125 messages are waiting, but payment-service is not handling any"
               runbook_url: docs/runbook.md#inboxnotconsuming
-      - alertname: OrdersStuck
-        eval_time: 25m
-        exp_alerts:
-          - exp_labels: { namespace: faulty, service: order-service, severity: critical }
-            exp_annotations:
-              summary: "order-service: events from or to this service are stuck, so customers may have paid for orders that are pending or cancelled"
-              runbook_url: docs/runbook.md#ordersstuck
-
-  - name: a stream that cannot be read fires beside a healthy installation
-    interval: 1m
-    input_series:
-      - { series: 'outbox_append_to_ack_seconds_count{namespace="faulty", service="order-service"}', values: 0+5x25 }
-      - { series: 'outbox_append_to_ack_seconds_count{namespace="healthy", service="order-service"}', values: 0+5x25 }
-      - { series: 'inbox_deliveries_total{namespace="healthy", service="payment-service", consumer="payment-service"}', values: 0+5x25 }
-    alert_rule_test:
-      - alertname: OrdersStuck
-        eval_time: 25m
-        exp_alerts:
-          - exp_labels: { namespace: faulty, service: order-service, severity: critical }
-            exp_annotations:
-              summary: "order-service: events from or to this service are stuck, so customers may have paid for orders that are pending or cancelled"
-              runbook_url: docs/runbook.md#ordersstuck
 
   - name: a service without a pod fires beside a healthy installation
     interval: 1m
     input_series:
-      - { series: 'outbox_append_to_ack_seconds_count{namespace="faulty", service="order-service"}', values: 0+5x25 }
-      - { series: 'outbox_append_to_ack_seconds_count{namespace="healthy", service="order-service"}', values: 0+5x25 }
-      - { series: 'inbox_deliveries_total{namespace="healthy", service="payment-service", consumer="payment-service"}', values: 0+5x25 }
       - { series: 'up{namespace="faulty", job="order-service"}', values: 1x25 }
       - { series: 'up{namespace="faulty", job="payment-service"}', values: 1 1 stale }
       - { series: 'up{namespace="healthy", job="order-service"}', values: 1x25 }
@@ -702,13 +644,6 @@ tests:
             exp_annotations:
               summary: "payment-service has no instance"
               runbook_url: docs/runbook.md#serviceabsent
-      - alertname: OrdersStuck
-        eval_time: 25m
-        exp_alerts:
-          - exp_labels: { namespace: faulty, service: order-service, severity: critical }
-            exp_annotations:
-              summary: "order-service: events from or to this service are stuck, so customers may have paid for orders that are pending or cancelled"
-              runbook_url: docs/runbook.md#ordersstuck
 
   - name: declines fire beside a larger, healthy installation
     interval: 1m

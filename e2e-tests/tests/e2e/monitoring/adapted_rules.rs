@@ -40,21 +40,6 @@ async fn assert_fires_for(rules: &str, alert: &str, series: &[&str], namespaces:
 
 #[tokio::test]
 #[ignore = "needs Prometheus"]
-async fn with_a_namespace_for_each_service_only_stuck_orders_fire() {
-    let rules = read(RULES).replace("unless on (namespace)", &advice("unless on"));
-    let series = [
-        "outbox_append_to_ack_seconds_count{namespace='orders', service='order-service'}",
-        "outbox_append_to_ack_seconds_count{namespace='payments', service='payment-service'}",
-        "inbox_deliveries_total{namespace='orders', consumer='order-service'}",
-        "inbox_deliveries_total{namespace='payments', consumer='payment-service'}",
-    ];
-
-    assert_fires_for(&rules, "OrdersStuck", &series, &[]).await;
-    assert_fires_for(&rules, "OrdersStuck", &series[..3], &["orders"]).await;
-}
-
-#[tokio::test]
-#[ignore = "needs Prometheus"]
 async fn an_absent_staging_does_not_hide_an_absent_production() {
     let staging = advice("or on");
     let production = staging.replace("staging", "production");

@@ -273,7 +273,7 @@ async fn every_counter_whose_increase_a_rule_reads_starts_at_zero() {
     let mut selectors = selectors_with_increase(&rules);
     // The rules read this histogram only where an older release lacks `http_responses_total`.
     selectors.retain(|selector| !selector.starts_with(metrics::HTTP_SECONDS));
-    assert!(selectors.len() > 8, "{selectors:?}");
+    assert!(selectors.len() >= 8, "{selectors:?}");
     let pair = Pair::start().await;
 
     eventually(WAIT_TIMEOUT, "each series is there", async || {
