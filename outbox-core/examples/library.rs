@@ -19,10 +19,10 @@ impl DomainEvent for OrderCreated {
 
 async fn place_order(outbox: &Outbox, id: &str) -> Result<()> {
     let mut tx = outbox.begin(&EventContext::new("request-1")).await?;
-    sqlx::query("INSERT INTO orders VALUES ($1)")
-        .bind(id)
-        .execute(&mut *tx)
-        .await?;
+    let insert = sqlx::query("INSERT INTO orders VALUES ($1) ON CONFLICT DO NOTHING").bind(id);
+    if insert.execute(&mut *tx).await?.rows_affected() == 0 {
+        return Ok(()); // a repeated request changes nothing, so it has no event
+    }
     tx.append(
         id,
         1,
@@ -53,9 +53,9 @@ impl Handler<OrderCreated> for Ship {
 async fn main() -> Result<()> {
     let nats = test_support::Nats::start().await?;
     let db = sqlx::PgPool::connect(&test_support::new_database("shop").await?).await?;
-    sqlx::raw_sql("CREATE TABLE orders (id text); CREATE TABLE shipments (order_id text)")
-        .execute(&db)
-        .await?;
+    let tables = r#"CREATE TABLE orders (id text COLLATE "C" PRIMARY KEY);
+                    CREATE TABLE shipments (order_id text)"#;
+    sqlx::raw_sql(tables).execute(&db).await?;
 
     // One process plays both services here. Usually each has its own database and runtime.
     outbox_core::migrate(&db).await?;

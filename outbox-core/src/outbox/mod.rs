@@ -55,7 +55,15 @@ use crate::util::wakeup::Wakeup;
 ///
 /// async fn pay(outbox: &Outbox, order_id: i64) -> anyhow::Result<()> {
 ///     let mut tx = outbox.begin(&EventContext::new("request-1")).await?;
-///     // The update locks the row, so the order's events commit in the order of their versions.
+///     // The lock makes a repeated request wait for the first. It also lets the order's events
+///     // commit in the order of their versions.
+///     let is_paid: bool = sqlx::query_scalar("SELECT paid FROM orders WHERE id = $1 FOR UPDATE")
+///         .bind(order_id)
+///         .fetch_one(&mut *tx)
+///         .await?;
+///     if is_paid {
+///         return Ok(());
+///     }
 ///     let version: i64 = sqlx::query_scalar(
 ///         "UPDATE orders SET paid = true, version = version + 1 WHERE id = $1 RETURNING version",
 ///     )
@@ -264,15 +272,19 @@ fn single_event_connections(connections: u32) -> Bulkhead {
 /// # }
 /// use outbox_core::Transaction;
 ///
-/// /// A function of the application that knows nothing of the outbox.
-/// async fn mark_paid(tx: &mut sqlx::PgTransaction<'_>, id: i64) -> sqlx::Result<()> {
+/// /// A function of the application that knows nothing of the outbox. Returns false if the order
+/// /// was paid already, and fails if there is no such order.
+/// async fn mark_paid(tx: &mut sqlx::PgTransaction<'_>, id: i64) -> sqlx::Result<bool> {
+///     let paid = sqlx::query_scalar("SELECT paid FROM orders WHERE id = $1 FOR UPDATE");
+///     let was_paid: bool = paid.bind(id).fetch_one(&mut **tx).await?;
 ///     sqlx::query("UPDATE orders SET paid = true WHERE id = $1").bind(id).execute(&mut **tx).await?;
-///     Ok(())
+///     Ok(!was_paid)
 /// }
 ///
 /// async fn pay(mut tx: Transaction, order_id: i64) -> anyhow::Result<()> {
-///     mark_paid(tx.as_sqlx(), order_id).await?;
-///     tx.append_next(order_id, &OrderPaid { order_id }).await?;
+///     if mark_paid(tx.as_sqlx(), order_id).await? {
+///         tx.append_next(order_id, &OrderPaid { order_id }).await?;
+///     }
 ///     tx.commit().await?;
 ///     Ok(())
 /// }

@@ -51,6 +51,8 @@ async fn take_note(
     run_detached(&tasks, async move {
         work("run_detached", &note);
         let mut tx = outbox.begin(&context).await?;
+        // This is not safe to repeat, because the app has no table in which to find the note.
+        // docs/routes.md shows what a real route does.
         tx.append(note, 1, &NoteTaken)?;
         tx.commit().await
     })
