@@ -107,7 +107,8 @@ impl<E> Received<E> {
 ///         tx: &mut Transaction,
 ///         event: &Received<OrderPaid>,
 ///     ) -> Result<(), HandlerError> {
-///         // No check for a duplicate: one never gets here.
+///         // No check for a duplicate: one never gets here. The order's id is the invoice's key,
+///         // because a generated id would differ if this ran again after a restore.
 ///         sqlx::query("INSERT INTO invoices (order_id) VALUES ($1)")
 ///             .bind(event.data.order_id)
 ///             .execute(&mut **tx)

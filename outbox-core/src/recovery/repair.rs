@@ -53,6 +53,10 @@ const PAGE_SIZE: i64 = 500;
 ///     const AGGREGATE: &'static str = "price";
 ///
 ///     async fn repair(&self, tx: &mut Transaction, event: &Envelope) -> Result<(), BoxError> {
+///         // `payload` checks only the version, so it would accept any event that has `cents`.
+///         if event.event_type != "PriceChanged" {
+///             return Err(format!("cannot repair {}", event.event_type).into());
+///         }
 ///         let PriceChanged { cents } = event.payload(1)?;
 ///         sqlx::query(
 ///             "INSERT INTO prices (sku, cents, version) VALUES ($1, $2, $3)
