@@ -31,12 +31,22 @@
 //!     const TYPE: &'static str = "ReservationExpired";
 //! }
 //!
+//! /// Call this only when you insert the reservation, because a second call starts the 15 minutes again.
 //! async fn reserve(tx: &mut Transaction, id: &str) -> anyhow::Result<()> {
 //!     timeouts::schedule(tx, id, Duration::from_secs(15 * 60), &ReservationExpired).await?;
 //!     Ok(())
 //! }
 //!
+//! /// The caller commits `tx` only if this succeeds.
 //! async fn confirm(tx: &mut Transaction, id: &str) -> anyhow::Result<()> {
+//!     // A repeated request finds no timeout to cancel, although the reservation has not expired.
+//!     let status = sqlx::query_scalar("SELECT confirmed FROM reservations WHERE id = $1 FOR UPDATE");
+//!     let is_confirmed: bool = status.bind(id).fetch_one(&mut **tx).await?;
+//!     if is_confirmed {
+//!         return Ok(());
+//!     }
+//!     let update = sqlx::query("UPDATE reservations SET confirmed = true WHERE id = $1");
+//!     update.bind(id).execute(&mut **tx).await?;
 //!     match timeouts::cancel::<ReservationExpired>(tx, id).await? {
 //!         Cancellation::Cancelled => Ok(()),
 //!         Cancellation::NothingToCancel => anyhow::bail!("the reservation has expired"),
