@@ -28,10 +28,18 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// #[derive(serde::Deserialize, garde::Validate, utoipa::ToSchema)]
 /// #[serde(deny_unknown_fields)]
 /// struct Room {
-///     #[garde(length(chars, min = 1, max = 100))]
+///     #[garde(length(chars, min = 1, max = 100), custom(has_no_nul))]
 ///     name: String,
 ///     #[garde(range(min = 1))]
 ///     price_cents: i64,
+/// }
+///
+/// /// PostgreSQL cannot store this character, so the client would get a 500.
+/// fn has_no_nul(text: &str, _context: &()) -> garde::Result {
+///     if text.contains('\0') {
+///         return Err(garde::Error::new("must not contain NUL"));
+///     }
+///     Ok(())
 /// }
 ///
 /// async fn add_room(JsonBody(room): JsonBody<Room>) {}
