@@ -2,7 +2,8 @@ CREATE TABLE parcels (
     -- Chosen by the client, or derived from the event that led to the parcel.
     id              uuid        PRIMARY KEY,
     -- What people call the parcel, such as 'A-1042'. NULL if an event has created the parcel.
-    reference       text,
+    -- With another collation, an update of the operating system could make the unique index miss a duplicate.
+    reference       text        COLLATE "C",
     -- What the other system has decided, such as 'refused'. NULL until the follow-up.
     follow_up       text,
     -- dev: if it publishes

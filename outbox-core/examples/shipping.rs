@@ -27,15 +27,15 @@ use sqlx::{FromRow, PgPool};
 use test_support::{Nats, await_rows, eventually, new_database};
 use tokio::sync::Semaphore;
 
-const SCHEMA: &str = "
+const SCHEMA: &str = r#"
     CREATE TABLE shipments (
-        order_id     text PRIMARY KEY,
+        order_id     text COLLATE "C" PRIMARY KEY,
         is_created   boolean NOT NULL,
         is_paid      boolean NOT NULL,
         is_cancelled boolean NOT NULL,
         label        text,
         is_voided    boolean NOT NULL DEFAULT false
-    )";
+    )"#;
 
 /// Declares an event that names an order.
 macro_rules! event {
