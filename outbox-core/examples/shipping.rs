@@ -3,7 +3,7 @@
 //!
 //! An order gets a shipping label once it is both created and paid. Two streams have no common
 //! order, so either event may come first, and the cancellation may come before, between or after
-//! them, or during the call. Three rules cover it all:
+//! them, or during the call. Three rules cover these cases:
 //!
 //! 1. Each handler records its fact in the order's row. The row lock makes the handlers of one
 //!    order take turns.
@@ -11,6 +11,11 @@
 //!    the call, with retries.
 //! 3. A call cannot be taken back once it has started. Whoever sees both the label and the
 //!    cancellation voids the label.
+//!
+//! The rules do not cover a restore of the database from a backup, which can lose the record of a
+//! label. The events then come again, and if the cancellation is handled before the new call has
+//! started, nobody learns of the label, so it stays booked. After a restore, compare the carrier's
+//! labels with the cancelled orders.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -229,9 +234,9 @@ impl ExternalHandler<VoidLabel> for Carrier {
         event: &Received<VoidLabel>,
         (): &(),
     ) -> Result<(), HandlerError> {
-        sqlx::query("UPDATE shipments SET is_voided = true WHERE order_id = $1")
+        sqlx::query("UPDATE shipments SET is_voided = true WHERE order_id = $1 RETURNING order_id")
             .bind(&event.data.order_id)
-            .execute(&mut **tx)
+            .fetch_one(&mut **tx)
             .await?;
         Ok(())
     }
