@@ -68,6 +68,7 @@ pub async fn limit_reads(
 /// Only a fifth of `DATABASE_POOL` may read at once, and a `GET` counts until its route returns. So
 /// four requests that wait for another service would make all other reads wait. Do not use this
 /// extractor in a route that runs SQL, because that route could then take every connection.
+/// Nothing limits how many such requests wait, so give your call a short timeout.
 ///
 /// # Examples
 ///

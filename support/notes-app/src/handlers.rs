@@ -26,7 +26,7 @@ impl DomainEvent for ReminderDue {
 }
 
 /// Makes a span and logs a line. Both say for which note, so that a test knows which ids to expect.
-#[tracing::instrument]
+#[tracing::instrument(skip_all, fields(place = place, note = note))]
 pub fn work(place: &str, note: &str) {
     tracing::warn!(place, note, "working");
 }

@@ -15,6 +15,7 @@ use utoipa_axum::routes;
 use crate::handlers::{NoteTaken, work};
 
 pub fn protected(state: &AppState) -> OpenApiRouter {
+    // A real service names its origin, as `allow_origin` does.
     let with_cors = OpenApiRouter::new()
         .route("/address", get(client_address))
         .layer(CorsLayer::permissive());
