@@ -1,9 +1,14 @@
 //! Keeps the rows of each tenant apart from those of the others.
 
+use std::time::Duration;
+
 use axum::http::StatusCode;
-use outbox_core::{BoxError, HandlerError};
+use outbox_core::HandlerError;
+use service_kit::Service;
 use service_kit::http::{Caller, Problem, is_visible_ascii};
-use sqlx::{PgConnection, PgExecutor};
+use sqlx::{PgConnection, PgPool};
+use tokio::runtime::Handle;
+use tokio::time::{sleep, timeout};
 use uuid::{Builder, Uuid, Version};
 
 /// No token can name this tenant, because `is_name` refuses the space.
@@ -92,19 +97,43 @@ pub async fn shipment_id(tx: &mut PgConnection, tenant: &Tenant, key: Uuid) -> s
     Ok(existing.unwrap_or_else(|| tenant.new_id(key)))
 }
 
-/// Fails if a table has a column `tenant`, and row-level security does not apply to our role there.
-pub async fn ensure_policies_apply(db: impl PgExecutor<'_>) -> Result<(), BoxError> {
-    let query = sqlx::query_scalar!(
-        "SELECT string_agg(relname, ', ') FROM pg_class JOIN pg_attribute ON attrelid = oid
-         WHERE attname = 'tenant' AND relkind IN ('r', 'p') AND NOT relispartition
-           AND pg_table_is_visible(oid) AND NOT row_security_active(oid)"
-    );
-    match query.fetch_one(db).await? {
-        None => Ok(()),
-        Some(tables) => Err(format!(
-            "row-level security does not apply to {tables}: each table needs ENABLE and FORCE, \
-             and the service must not run as a superuser or as a role with BYPASSRLS"
-        )
-        .into()),
+/// Adds the *guard*, which ends the process at its start if our role can get past the policies. It
+/// checks only once, so that a table which somebody adds later cannot stop the running instances.
+pub fn with_guard(service: Service) -> Service {
+    service.with_task("tenants", |state, shutdown| {
+        // This closure runs after the migrations, and the service gets ready when it has returned.
+        // So we block here, because a check in the task itself would come too late.
+        let check = || Handle::current().block_on(unprotected_relations(&state.db));
+        if let Some(names) = tokio::task::block_in_place(check) {
+            eprintln!(
+                "row-level security does not apply to {names}: a table needs ENABLE and FORCE, a \
+                 view needs security_invoker, and the role must not be a superuser or have BYPASSRLS"
+            );
+            std::process::exit(1);
+        }
+        shutdown.cancelled_owned()
+    })
+}
+
+/// Looks at each table with a column `tenant`, and at each view that is built on such a table.
+async fn unprotected_relations(db: &PgPool) -> Option<String> {
+    loop {
+        let query = sqlx::query_scalar!(
+            "WITH RECURSIVE with_tenants (oid) AS (
+                 SELECT attrelid FROM pg_attribute WHERE attname = 'tenant'
+                 UNION SELECT ev_class FROM with_tenants JOIN pg_depend ON refobjid = with_tenants.oid
+                       JOIN pg_rewrite ON pg_rewrite.oid = objid AND rulename = '_RETURN')
+             SELECT string_agg(oid::regclass::text, ', ') FROM with_tenants JOIN pg_class USING (oid)
+             WHERE relkind IN ('r', 'p', 'v', 'm') AND NOT relispartition AND NOT row_security_active(oid)
+               AND has_schema_privilege(relnamespace, 'USAGE')
+               AND (has_any_column_privilege(oid, 'SELECT, INSERT, UPDATE') OR has_table_privilege(oid, 'DELETE'))
+               AND (SELECT option_value::bool FROM pg_options_to_table(reloptions)
+                    WHERE option_name = 'security_invoker') IS NOT TRUE"
+        );
+        match timeout(Duration::from_secs(10), query.fetch_one(db)).await {
+            Ok(Ok(names)) => return names,
+            failure => tracing::warn!(?failure, "the guard waits for the database"),
+        }
+        sleep(Duration::from_secs(1)).await;
     }
 }

@@ -89,10 +89,8 @@ mod tenants {
     }
 
     #[tokio::test]
-    async fn the_probe_refuses_a_role_that_sees_all_tenants() {
-        let as_superuser = outbox_core::Outbox::new(migrated_database().await);
-        let result = shipping_service::shipment::probe(as_superuser).await;
-        let error = result.expect_err("the probe must refuse a superuser");
-        assert!(error.to_string().contains("BYPASSRLS"), "{error}");
+    #[should_panic(expected = "row-level security does not apply to shipments")]
+    async fn a_role_that_sees_all_tenants_ends_the_start() {
+        harness().with_setting("PGOPTIONS", "").start().await;
     }
 }

@@ -1,0 +1,112 @@
+//! Tests the guard of docs/tenants.md. `.ci/tenants` copies this file into shipping-service.
+
+use serde_json::json;
+use test_support::harness::{Harness, Stack};
+use test_support::rows::run;
+use test_support::things::WAIT_TIMEOUT;
+use test_support::{eventually, http_client};
+use uuid::Uuid;
+
+async fn start() -> Stack {
+    Harness::new(env!("CARGO_BIN_EXE_shipping-service"))
+        .with_subscription(shipping_service::purchases::subscription())
+        .start()
+        .await
+}
+
+async fn restart(stack: &Stack) {
+    stack.service.kill().await.unwrap();
+    stack.service.restart().await.unwrap();
+}
+
+async fn is_ready(stack: &Stack) -> bool {
+    let request = http_client().get(stack.service.admin_url("/health/ready"));
+    let response = request.send().await;
+    response.is_ok_and(|response| response.status().is_success())
+}
+
+#[tokio::test]
+async fn the_start_ends_only_for_what_shows_the_role_all_tenants() {
+    let stack = start().await;
+    let harmless = "
+        CREATE TABLE unreadable_copy AS TABLE shipments;
+        CREATE VIEW unreadable_view AS SELECT id FROM shipments;
+        CREATE SCHEMA closed;
+        CREATE TABLE closed.copy AS TABLE shipments;
+        CREATE VIEW safe_view WITH (security_invoker = on) AS SELECT id FROM shipments;
+        GRANT SELECT ON closed.copy, safe_view TO pg_database_owner";
+    run(&stack.db, harmless).await;
+    restart(&stack).await;
+    stack.service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+
+    let harmful = "
+        CREATE VIEW plain_view AS SELECT id FROM shipments;
+        CREATE VIEW outer_view AS TABLE unreadable_view;
+        CREATE MATERIALIZED VIEW stored_view AS TABLE safe_view;
+        CREATE VIEW writable_view AS SELECT reference FROM shipments;
+        GRANT UPDATE ON writable_view TO pg_database_owner;
+        CREATE SCHEMA archive AUTHORIZATION pg_database_owner;
+        CREATE TABLE archive.shipments (tenant text);
+        GRANT SELECT ON plain_view, outer_view, stored_view, archive.shipments TO pg_database_owner";
+    run(&stack.db, harmful).await;
+    restart(&stack).await;
+    let status = eventually(WAIT_TIMEOUT, "the service exits", async || {
+        stack.service.exit_status().await.unwrap().ok_or("it runs")
+    })
+    .await;
+
+    assert_eq!(status.code(), Some(1));
+    let log = stack.service.log();
+    let (_, reason) = log.split_once("does not apply to ").expect(&log);
+    let mut names: Vec<&str> = reason.split(':').next().unwrap().split(", ").collect();
+    names.sort_unstable();
+    let expected = [
+        "archive.shipments",
+        "outer_view",
+        "plain_view",
+        "stored_view",
+        "writable_view",
+    ];
+    assert_eq!(names, expected);
+}
+
+#[tokio::test]
+async fn an_instance_is_unready_until_the_guard_has_passed() {
+    let stack = start().await;
+    // This fails the guard's query, as an outage does, but none of the steps before it.
+    run(&stack.db, "REVOKE SELECT ON pg_rewrite FROM PUBLIC").await;
+    restart(&stack).await;
+    eventually(WAIT_TIMEOUT, "the guard tries again", async || {
+        assert!(!is_ready(&stack).await);
+        let tries = stack.service.log().matches("the guard waits").count();
+        (tries >= 3).then_some(()).ok_or(tries)
+    })
+    .await;
+
+    run(&stack.db, "GRANT SELECT ON pg_rewrite TO PUBLIC").await;
+    stack.service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_copy_of_the_table_does_not_keep_a_running_instance_unready() {
+    let stack = start().await;
+    let copy = "CREATE TABLE copy AS TABLE shipments; GRANT SELECT ON copy TO pg_database_owner";
+    run(&stack.db, copy).await;
+    let create = || {
+        let id = Uuid::now_v7();
+        let url = stack.service.url(&format!("/shipments/{id}"));
+        http_client().put(url).json(&json!({"reference": id}))
+    };
+
+    // While requests fail, the readiness probe runs again.
+    run(&stack.db, "ALTER TABLE shipments RENAME TO away").await;
+    eventually(WAIT_TIMEOUT, "the instance is unready", async || {
+        let status = create().send().await.unwrap().status();
+        (!is_ready(&stack).await).then_some(()).ok_or(status)
+    })
+    .await;
+    run(&stack.db, "ALTER TABLE away RENAME TO shipments").await;
+
+    stack.service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+    stack.send(create()).await;
+}
