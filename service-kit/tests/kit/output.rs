@@ -18,6 +18,24 @@ use crate::{PROGRAMS, new_parcel_path, put_parcel};
 /// The default of the setting of this name.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 
+fn closed_pipe() -> Stdio {
+    std::io::pipe().unwrap().1.into()
+}
+
+fn full_disk() -> Stdio {
+    let device = File::options().write(true).open("/dev/full");
+    device.unwrap().into()
+}
+
+/// The outputs on which every write fails. macOS has no `/dev/full`.
+fn broken_outputs() -> Vec<fn() -> Stdio> {
+    if cfg!(target_os = "linux") {
+        vec![closed_pipe, full_disk]
+    } else {
+        vec![closed_pipe]
+    }
+}
+
 /// A service with an output of the test's choice.
 pub struct LoggingService {
     child: Child,
@@ -122,10 +140,8 @@ async fn an_unread_log_delays_no_request_and_no_shutdown() {
 
 #[tokio::test]
 async fn a_log_without_a_reader_or_without_space_ends_no_service() {
-    let full = File::options().write(true).open("/dev/full").unwrap();
-    let (_, closed) = std::io::pipe().unwrap();
-    for output in [Stdio::from(full), closed.into()] {
-        let service = LoggingService::start(output).await;
+    for output in broken_outputs() {
+        let service = LoggingService::start(output()).await;
         service.await_dropped_lines().await;
         service.stops().await;
     }
@@ -148,16 +164,8 @@ async fn run(name: &str, arguments: &[&str], output: impl Fn() -> Stdio) -> Exit
 
 #[tokio::test]
 async fn the_exit_code_of_a_command_does_not_depend_on_its_output() {
-    let full = || {
-        File::options()
-            .write(true)
-            .open("/dev/full")
-            .unwrap()
-            .into()
-    };
-    let closed = || std::io::pipe().unwrap().1.into();
     let database = ["--database-url", "postgres://127.0.0.1:1/none"];
-    for output in [&full as &dyn Fn() -> Stdio, &closed] {
+    for output in broken_outputs() {
         for name in PROGRAMS {
             assert_eq!(
                 run(name, &["--help"], output).await.code(),
@@ -174,20 +182,22 @@ async fn the_exit_code_of_a_command_does_not_depend_on_its_output() {
         }
     }
     assert_eq!(
-        run("outboxctl", &["completions", "bash"], closed)
+        run("outboxctl", &["completions", "bash"], closed_pipe)
             .await
             .code(),
         Some(0),
         "as with head"
     );
-    let dev = Command::new(program("demo").await.unwrap())
-        .args(["sqlx", "--check"])
-        .env("E2E_SERVERS", "given")
-        .stderr(full())
-        .status();
-    assert_eq!(
-        dev.await.unwrap().code(),
-        Some(1),
-        "dev finds no server, and cannot say so"
-    );
+    for output in broken_outputs() {
+        let dev = Command::new(program("demo").await.unwrap())
+            .args(["sqlx", "--check"])
+            .env("E2E_SERVERS", "given")
+            .stderr(output())
+            .status();
+        assert_eq!(
+            dev.await.unwrap().code(),
+            Some(1),
+            "dev finds no server, and cannot say so"
+        );
+    }
 }
