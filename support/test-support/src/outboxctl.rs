@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::Read;
+use std::io::{BufRead, BufReader, Write};
 use std::path::PathBuf;
 use std::process::Output;
 
@@ -214,11 +214,12 @@ pub fn fits_80_columns(text: &str) {
 
 /// Runs outboxctl on a pseudo-terminal and returns its output.
 pub async fn run_at_a_terminal(ctl: &Ctl, arguments: &[&str]) -> String {
+    const END: u8 = 0;
     let screen = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
     grantpt(&screen).unwrap();
     unlockpt(&screen).unwrap();
     let terminal = ptsname(&screen, Vec::new()).unwrap().into_string().unwrap();
-    let terminal = File::options()
+    let mut terminal = File::options()
         .read(true)
         .write(true)
         .open(terminal)
@@ -226,14 +227,20 @@ pub async fn run_at_a_terminal(ctl: &Ctl, arguments: &[&str]) -> String {
     let mut command = ctl.command(arguments).await;
     command
         .stderr(terminal.try_clone().unwrap())
-        .stdout(terminal);
-    let mut child = command.env("TERM", "xterm").spawn().unwrap();
-    child.wait().await.unwrap();
-    // No other process holds the terminal now: reading the screen ends with an error instead of
-    // waiting.
-    drop(command);
-    let mut shown = Vec::new();
-    let _ = File::from(screen).read_to_end(&mut shown);
+        .stdout(terminal.try_clone().unwrap());
+    // Read while outboxctl runs, because it blocks as soon as the terminal's buffer is full.
+    let reader = tokio::task::spawn_blocking(move || {
+        let mut shown = Vec::new();
+        BufReader::new(File::from(screen))
+            .read_until(END, &mut shown)
+            .map(|_| shown)
+    });
+    command.env("TERM", "xterm").status().await.unwrap();
+    // macOS discards unread output when a terminal is closed. So the terminal stays open, and a
+    // last byte tells the reader that the output is complete.
+    terminal.write_all(&[END]).unwrap();
+    let mut shown = reader.await.unwrap().unwrap();
+    assert_eq!(shown.pop(), Some(END));
     String::from_utf8(shown).unwrap()
 }
 
