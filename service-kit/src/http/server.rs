@@ -158,6 +158,7 @@ mod tests {
     use axum::body::{Body, Bytes};
     use axum::routing::{get, post};
     use futures::StreamExt;
+    use tokio::io::unix::AsyncFd;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpStream;
     use tokio::sync::Barrier;
@@ -166,10 +167,15 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_millis(500);
 
-    /// Serves `hello` with short limits.
-    async fn start(shutdown: CancellationToken) -> SocketAddr {
+    async fn start() -> SocketAddr {
         let listener = bind("HTTP_ADDR", ([127, 0, 0, 1], 0).into()).await.unwrap();
         let address = listener.local_addr().unwrap();
+        spawn_server(listener, CancellationToken::new());
+        address
+    }
+
+    /// Serves `hello` with short limits.
+    fn spawn_server(listener: TcpListener, shutdown: CancellationToken) {
         let router = Router::new().route("/", get(|| async { "hello" }));
         tokio::spawn(serve(
             listener,
@@ -182,12 +188,27 @@ mod tests {
             },
             shutdown,
         ));
-        address
+    }
+
+    /// Returns a listener, and a client that waits in the listener's accept queue.
+    async fn listener_with_a_waiting_client() -> (TcpListener, TcpStream) {
+        let listener = bind("HTTP_ADDR", ([127, 0, 0, 1], 0).into()).await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let client = TcpStream::connect(address).await.unwrap();
+        // On macOS, `connect` can return before the listener has got the last packet of the
+        // handshake. The client is in the queue only when the listener is readable.
+        #[expect(deprecated, reason = "its successor needs `unsafe`")]
+        let listener = AsyncFd::new(listener.into_std().unwrap()).unwrap();
+        listener.readable().await.unwrap().retain_ready();
+        let listener = TcpListener::from_std(listener.into_inner()).unwrap();
+        // Lets the runtime poll its sockets, so that it knows of the waiting client too.
+        tokio::task::yield_now().await;
+        (listener, client)
     }
 
     #[tokio::test]
     async fn a_client_that_never_finishes_its_head_is_cut_off_and_others_are_served() {
-        let address = start(CancellationToken::new()).await;
+        let address = start().await;
         let read_all = async |request: &[u8]| {
             let mut client = TcpStream::connect(address).await.unwrap();
             client.write_all(request).await.unwrap();
@@ -210,7 +231,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_that_sends_requests_and_never_reads_is_cut_off() {
-        let address = start(CancellationToken::new()).await;
+        let address = start().await;
         let mut client = TcpStream::connect(address).await.unwrap();
         let requests = "GET / HTTP/1.1\r\nhost: test\r\n\r\n".repeat(1_000);
         let send = async { while client.write_all(requests.as_bytes()).await.is_ok() {} };
@@ -319,13 +340,17 @@ mod tests {
         let (_running, ended) = std::sync::mpsc::channel::<()>();
         tokio::task::spawn_blocking(move || ended.recv_timeout(60 * TIMEOUT));
 
+        // Each server finds a client and the shutdown at once. There are many servers, because one
+        // that chose between the two at random would pass half of the time.
         let shutdown = CancellationToken::new();
-        let address = start(shutdown.clone()).await;
+        shutdown.cancel();
         let mut clients = Vec::new();
         for _ in 0..50 {
-            clients.push(TcpStream::connect(address).await.unwrap());
+            let (listener, client) = listener_with_a_waiting_client().await;
+            spawn_server(listener, shutdown.clone());
+            clients.push(client);
         }
-        shutdown.cancel();
+        let address = clients[0].peer_addr().unwrap();
         for client in &mut clients {
             client
                 .write_all(b"GET / HTTP/1.1\r\nhost: test\r\n\r\n")
