@@ -67,6 +67,11 @@ const SHARED_SETTINGS: [&str; 4] = [
 const INITDB_ARGUMENTS: &str =
     "--auth-host password --auth-local md5 --encoding UTF8 --no-locale --no-sync";
 
+/// The value of `LC_ALL` for PostgreSQL's programs. If the shell names no locale, Homebrew's build
+/// asks macOS for one. That starts a thread, and the server exits with "postmaster became
+/// multithreaded during startup".
+const LOCALE: &str = "C";
+
 /// Random, because any user of this machine can reach the port, and a superuser can run programs.
 static PASSWORD: LazyLock<String> = LazyLock::new(|| Uuid::new_v4().simple().to_string());
 
@@ -284,6 +289,7 @@ async fn initdb(postgres: &Path) -> anyhow::Result<Folder> {
         .arg(&password_file)
         .arg("--pgdata")
         .arg(&data)
+        .env("LC_ALL", LOCALE)
         .current_dir(folder.path());
     as_server_user(&mut initdb);
     run(initdb).await?;
@@ -302,6 +308,7 @@ pub(crate) fn serve(
     Server::run(folder, move || {
         // QUIT is the fastest end that does not leave shared memory behind.
         let mut command = reaped_command(&postgres, "QUIT");
+        command.env("LC_ALL", LOCALE);
         command.arg("-D").arg(&data).args([
             "-c",
             "listen_addresses=127.0.0.1",
