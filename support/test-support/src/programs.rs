@@ -122,9 +122,16 @@ fn program_folder() -> anyhow::Result<PathBuf> {
 
 /// Replaces `to` atomically with a hard link. A copy could fail to start with `ETXTBSY`, if another
 /// thread forks while it is open for writing.
+///
+/// macOS gets a copy all the same, because it sometimes kills a program that is started through a
+/// new hard link. Cargo copies there for the same reason (its issue 10060).
 fn link(from: &Path, to: &Path) -> std::io::Result<()> {
     let temporary = to.with_extension(std::process::id().to_string());
-    std::fs::hard_link(from, &temporary)?;
+    if cfg!(target_os = "macos") {
+        std::fs::copy(from, &temporary)?;
+    } else {
+        std::fs::hard_link(from, &temporary)?;
+    }
     std::fs::rename(&temporary, to)?;
     // `rename` does nothing if both names link to the same file.
     if temporary.exists() {
