@@ -2,6 +2,10 @@
 //!
 //! Destructors do not run after Ctrl-C, `kill -9` or for statics. So a reaper shell blocks on a
 //! pipe, which the kernel closes when this process exits, and then cleans up.
+//!
+//! A destructor writes a line into the pipe, because closing it is not enough. macOS sets
+//! close-on-exec only after it has created a pipe, so a child that another thread starts at that
+//! moment inherits the pipe and keeps it open. The destructor would then wait for ever.
 
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
@@ -23,7 +27,8 @@ shift
 (
   (
     trap '' HUP INT TERM
-    read -r released <&3 && exit
+    read -r line <&3
+    [ "$line" = released ] && exit
     kill -s "$signal" "$program"
     kill -s CONT "$program"
     tries=0
@@ -104,7 +109,7 @@ impl Program {
 impl Drop for Program {
     fn drop(&mut self) {
         if !matches!(self.exit_status(), Ok(Some(_))) {
-            drop(self.reaper_pipe.take());
+            wake_reaper(self.reaper_pipe.take());
             let _ = self.child.wait();
         }
     }
@@ -132,8 +137,15 @@ impl CleanupGuard {
 
 impl Drop for CleanupGuard {
     fn drop(&mut self) {
-        drop(self.shell.stdin.take());
+        wake_reaper(self.shell.stdin.take());
         let _ = self.shell.wait();
+    }
+}
+
+fn wake_reaper(pipe: Option<ChildStdin>) {
+    if let Some(mut pipe) = pipe {
+        // This fails only if the reaper has already ended.
+        let _ = pipe.write_all(b"clean up\n");
     }
 }
 
@@ -163,5 +175,47 @@ impl Folder {
     /// Its location.
     pub fn path(&self) -> &Path {
         &self.path
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::{AsFd, OwnedFd};
+    use std::sync::mpsc;
+
+    use super::*;
+
+    /// Keeps the pipe open, as a child that has inherited it does.
+    fn leak(pipe: Option<&ChildStdin>) -> OwnedFd {
+        pipe.unwrap().as_fd().try_clone_to_owned().unwrap()
+    }
+
+    fn assert_drop_returns(value: impl Send + 'static) {
+        let (sender, dropped) = mpsc::channel();
+        std::thread::spawn(move || {
+            drop(value);
+            sender.send(())
+        });
+        dropped
+            .recv_timeout(Duration::from_secs(30))
+            .expect("the destructor returns");
+    }
+
+    #[test]
+    fn a_dropped_program_ends_although_its_pipe_has_leaked() {
+        let mut command = reaped_command(Path::new("sleep"), "KILL");
+        command.arg("3600");
+        let program = Program::spawn(command).unwrap();
+        let _leaked = leak(program.reaper_pipe.as_ref());
+        assert_drop_returns(program);
+    }
+
+    #[test]
+    fn a_dropped_folder_is_removed_although_its_pipe_has_leaked() {
+        let folder = crate::private_folder("leak").unwrap();
+        let path = folder.path().to_owned();
+        let _leaked = leak(folder._removal.shell.stdin.as_ref());
+        assert_drop_returns(folder);
+        assert!(!path.exists());
     }
 }
