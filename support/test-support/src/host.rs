@@ -1,12 +1,13 @@
 //! Host resources for servers: folders, ports and the user account.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU16, Ordering};
+use std::time::Duration;
 
 use anyhow::Context;
 use rustix::process::{Resource, getrlimit, setrlimit};
@@ -124,9 +125,13 @@ pub fn free_port() -> u16 {
     }
 }
 
-/// Whether a program could listen on this port of 127.0.0.1.
+/// Whether a program could listen on this port of 127.0.0.1, without taking it from another program.
 pub fn is_free(port: u16) -> bool {
-    TcpListener::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, port))).is_ok()
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+    // `bind` alone is not enough, because on macOS it succeeds although another program listens on
+    // 0.0.0.0 with the same port.
+    TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_err()
+        && TcpListener::bind(address).is_ok()
 }
 
 /// Raises this process's soft limit of open files, which the servers and services inherit. macOS
