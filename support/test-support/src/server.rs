@@ -182,7 +182,7 @@ impl Process {
     async fn signal_with_children(&self, signal: Signal) -> anyhow::Result<()> {
         let leader = self.running.lock().await.as_ref().context(STOPPED)?.pid();
         let mut list = Command::new("ps");
-        list.args(["-A", "-o", "pid=,ppid="]);
+        list.args(["-A", "-o", "pid=", "-o", "ppid="]);
         // The parent first, so that it forks no more children.
         kill_process(leader, signal)?;
         let processes = run(list).await?;
