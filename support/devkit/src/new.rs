@@ -518,7 +518,8 @@ fn files_below(folder: &str) -> anyhow::Result<Vec<String>> {
     let mut files = Vec::new();
     for entry in WalkDir::new(library::root().join(folder)).sort_by_file_name() {
         let entry = entry?;
-        if entry.file_type().is_file() {
+        // The Finder of macOS leaves this binary file in the folders that you open.
+        if entry.file_type().is_file() && entry.file_name() != ".DS_Store" {
             files.push(
                 entry
                     .path()
