@@ -31,3 +31,15 @@ jobs:
       - run: .ci/run ${{ matrix.stage }}
         env:
           CARGO_TARGET_DIR: target # the folder that rust-cache keeps
+
+  # README's test command on a Mac without Docker.
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
+      - run: brew install postgresql@18
+      - run: cargo test --workspace --no-fail-fast
