@@ -23,7 +23,10 @@ const PRODUCER_TABLES: &str = "
         event_id  text    PRIMARY KEY DEFAULT gen_random_uuid(),
         payload   text    NOT NULL,
         published boolean NOT NULL DEFAULT false
-    )";
+    );
+    -- Published events stay in the table, so without this partial index every poll of the relay
+    -- would read the whole history. The index holds only the events that still wait.
+    CREATE INDEX outbox_unpublished ON outbox (event_id) WHERE NOT published";
 
 const CONSUMER_TABLES: &str = "
     CREATE TABLE shipments (order_id text NOT NULL);
