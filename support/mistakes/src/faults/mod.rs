@@ -43,7 +43,7 @@ impl Fault {
                 "The process dies before the commit of orders 3 and 6."
             }
             Self::RequestDiesAfterCommit => "The process dies after the commit of orders 3 and 6.",
-            Self::SlowBroker => "The broker needs 1.2 s for each ack.",
+            Self::SlowBroker => "From order 3 on, the broker needs 1.2 s for each ack.",
             Self::LateCommit => "Order 3 gets its number first and commits after order 4.",
             Self::TwoRequestsAtOnce => "Order 3 is paid and cancelled at the same moment.",
             Self::FullStream => "The stream is full while orders 3 and 4 arrive.",

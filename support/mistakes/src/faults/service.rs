@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use sqlx::Connection;
 use tokio::time::sleep;
 
@@ -23,15 +23,23 @@ pub async fn dies(shop: &Shop, parts: &Parts, point: &'static str) -> Result<()>
     Ok(())
 }
 
-/// The broker needs 1.2 s for each ack while customers order. Meanwhile, PostgreSQL says whether a
-/// transaction that has written waits for its client: it holds its locks and keeps vacuum from
-/// cleaning up.
+/// From order 3 on, the broker needs 1.2 s for each ack. Meanwhile, PostgreSQL says whether a
+/// transaction that has written waits for its client. Such a transaction occupies a connection, and
+/// its transaction id keeps vacuum from cleaning up.
 pub async fn slow_broker(shop: &Shop, parts: &Parts) -> Result<()> {
     let one_way = Duration::from_millis(600);
-    shop.service.broker_proxy.delay(one_way);
-    let holds_locks = "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database()
-                                      AND state = 'idle in transaction' AND backend_xid IS NOT NULL)";
-    for order in 1..=6 {
+    // These orders show that the relay has started. The fault is a slow ack, and not a slow start.
+    parts.place(shop, 1..=2).await?;
+    shop.wait_until_idle().await?;
+    // One shop publishes in the request, and the other in its relay.
+    let publishers = [&shop.service, &shop.relay];
+    for publisher in publishers {
+        publisher.broker_proxy.delay(one_way);
+    }
+    let is_open = "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database()
+                                  AND state = 'idle in transaction' AND backend_xid IS NOT NULL
+                                  AND state_change < clock_timestamp() - interval '300 ms')";
+    for order in 3..=6 {
         let request = async {
             let started_at = Instant::now();
             let response = (parts.change_order)(&shop.service, order, "placed").await;
@@ -44,18 +52,31 @@ pub async fn slow_broker(shop: &Shop, parts: &Parts) -> Result<()> {
                 started_at.elapsed(),
             )
         };
-        let check_locks = async {
+        let check_transactions = async {
             sleep(one_way).await;
-            sqlx::query_scalar(holds_locks).fetch_one(&shop.db).await
+            sqlx::query_scalar(is_open).fetch_one(&shop.db).await
         };
-        let ((response, elapsed), holds_locks) = tokio::join!(request, check_locks);
-        let locks = if holds_locks? { ", locks held" } else { "" };
+        let ((response, elapsed), is_open) = tokio::join!(request, check_transactions);
+        let transaction = if is_open? { ", transaction open" } else { "" };
         shop.measured.lock().await.push(Row {
             subject: format!("response {order}"),
             expected: "at once".to_owned(),
-            actual: format!("{response} {} ms{locks}", elapsed.as_millis()),
+            actual: format!("{response} {} ms{transaction}", elapsed.as_millis()),
             anomaly: (elapsed > SLOW_RESPONSE).then_some(Anomaly::Slow),
         });
+    }
+    shop.wait_for("all are charged", "SELECT count(*) = 6 FROM charges")
+        .await?;
+    // A shop whose events had bypassed the slow broker would pass, and would prove nothing.
+    let bypassed = "SELECT count(*) FROM changes JOIN charges USING (order_id)
+                    WHERE order_id >= 3 AND charges.at - changes.at < $1";
+    let bypassed: i64 = sqlx::query_scalar(bypassed)
+        .bind(one_way)
+        .fetch_one(&shop.db)
+        .await?;
+    ensure!(bypassed == 0, "{bypassed} events bypassed the slow broker");
+    for publisher in publishers {
+        publisher.broker_proxy.delay(Duration::ZERO);
     }
     Ok(())
 }
