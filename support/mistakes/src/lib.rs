@@ -54,7 +54,7 @@ pub enum Mistake {
     AnyOrder,
     /// Delete an event once the broker has it
     DeleteAtOnce,
-    /// Keep every event for ever
+    /// Keep every event, and poll without a partial index
     DeleteNever,
     /// Read another service's tables through CDC
     ReadTables,

@@ -1,4 +1,5 @@
-//! Keeps every event for ever, and polls for those that are not sent.
+//! Keeps every event for ever, and polls for those that are not sent. No index finds them, so each
+//! poll reads the whole table.
 
 use anyhow::Result;
 use tokio::time::sleep;
