@@ -14,6 +14,8 @@ pub async fn consume(process: &Process) -> Result<()> {
         "SELECT pg_create_logical_replication_slot(current_database(), 'test_decoding', true)";
     sqlx::query(listen).execute(&mut log).await?;
     loop {
+        // This function also consumes the changes, and the temporary slot ends with the connection.
+        // So a change that fails below is never read again.
         let changes =
             "SELECT data FROM pg_logical_slot_get_changes(current_database(), NULL, NULL)";
         let changes: Vec<String> = sqlx::query_scalar(changes).fetch_all(&mut log).await?;
