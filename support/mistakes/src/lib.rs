@@ -42,7 +42,7 @@ pub enum Mistake {
     NoSkipLocked,
     /// Remember the highest id that was sent
     HighestId,
-    /// Number events with MAX + 1
+    /// Number events with MAX + 1, without a lock
     MaxSequence,
     /// Run parallel relays on a FIFO stream
     ParallelRelays,

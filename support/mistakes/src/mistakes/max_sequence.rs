@@ -7,6 +7,7 @@ use crate::shop::save;
 
 pub async fn change_order(process: &Process, order: i64, status: &str) -> Result<()> {
     let mut tx = process.db.begin().await?;
+    // `save` only inserts a row, so no lock makes a second request for this order wait.
     save(&mut tx, order, status).await?;
     let next: i64 =
         sqlx::query_scalar("SELECT coalesce(max(sequence), 0) + 1 FROM outbox WHERE order_id = $1")
