@@ -15,9 +15,9 @@ WHERE NOT EXISTS (SELECT FROM pg_database WHERE datname = :'database') \gexec
 -- By default every role may connect to every database.
 REVOKE CONNECT, TEMPORARY ON DATABASE :"database", postgres FROM PUBLIC;
 
--- Reads the write-ahead log of this database for relays with RELAY=cdc, and has no table
--- privileges. pg_hba.conf lets no role copy the whole server over the network, because it has no
--- entry for `replication` there.
+-- Reads the write-ahead log of this database for relays with RELAY=cdc. It has no table privileges,
+-- but REPLICATION lets it copy the whole server, and its password is public. docker-compose.yml says
+-- how to close this login before the server gets real data.
 \set reader :role _reader
 SELECT format('CREATE ROLE %I LOGIN REPLICATION PASSWORD ''reader-secret''', :'reader')
 WHERE NOT EXISTS (SELECT FROM pg_roles WHERE rolname = :'reader') \gexec

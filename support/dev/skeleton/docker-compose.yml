@@ -60,6 +60,10 @@ services:
     # server a real password. With the default of 4096, each login takes an unoptimised program so long that a burst of
     # requests times out before the pool has filled. After you have changed or removed the setting, the next start sets each
     # service's password again, to the one that the container `databases` has below. So write a real password there too.
+    #
+    # Each service also gets a role for RELAY=cdc, which can copy the whole server and keeps the password `reader-secret`. So before
+    # the server gets real data, run a statement such as `ALTER ROLE booking_service_reader NOLOGIN` for each service, also for one
+    # that you add later. If you need RELAY=cdc, give the role a real password instead, and write that password into REPLICATION_URL.
     command: [-c, wal_level=logical, -c, scram_iterations=64]
     environment:
       POSTGRES_PASSWORD: postgres
