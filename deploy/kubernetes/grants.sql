@@ -25,13 +25,25 @@ GRANT SELECT ON _outbox_migrations, outbox_events, outbox_source, stream_checkpo
 GRANT SELECT, UPDATE ON outbox_deliveries, outbox_stream_epoch, outbox_retention_watermark TO :"relay";
 GRANT SELECT, INSERT, UPDATE ON data_loss_incidents TO :"relay";
 
--- The operator reads everything, repairs outbox and inbox with an audit log, and writes no table of
--- the service.
+-- The operator reads everything, and repairs outbox and inbox. It writes no table of the service
+-- itself, but the service handles any event that this role puts into parked_events.
 GRANT SELECT ON ALL TABLES IN SCHEMA :"schema" TO :"operate";
-GRANT INSERT, UPDATE ON operator_actions, processed_events, inbox_sequences, parked_events, outbox_retention_watermark,
+GRANT INSERT, UPDATE ON processed_events, inbox_sequences, parked_events, outbox_retention_watermark,
     outbox_sequences, data_loss_incidents TO :"operate";
 GRANT UPDATE ON outbox_deliveries, recovered_events TO :"operate";
 GRANT DELETE ON outbox_deliveries, outbox_events, recovered_events, parked_events, dead_letters TO :"operate";
 -- For erase, rebuild and discarded or cancelled timeouts. A rebuild also needs DELETE on the tables of its projection.
 GRANT DELETE ON inbox_timeouts, processed_events, inbox_sequences, inbox_rebuilds TO :"operate";
 GRANT INSERT ON inbox_rebuilds TO :"operate";
+
+-- In the audit log, the operator cannot change who has run which command and when, or write an entry
+-- under another role or an earlier time. It must update the other columns, because a long command records
+-- its progress, and an erasure removes payloads from `details`.
+--
+-- A privilege on the whole table would override those on its columns, so the REVOKE removes any that
+-- the role has. The transaction keeps a running command from seeing the moment in between.
+BEGIN;
+REVOKE INSERT, UPDATE ON operator_actions FROM :"operate";
+GRANT INSERT (action_id, operator, command, event_count, details, ended_at),
+    UPDATE (event_count, details, ended_at) ON operator_actions TO :"operate";
+COMMIT;

@@ -40,6 +40,25 @@ impl Database {
         Ok(Self { name, admin })
     }
 
+    /// Creates the template's tables, and grants the privileges, as the migration's Job does.
+    async fn migrate(&self) -> anyhow::Result<()> {
+        let migrated = Command::new(program(TEMPLATE).await?)
+            .arg("migrate")
+            .env("DATABASE_URL", self.url("migrate"))
+            .output()
+            .await?;
+        ensure!(
+            migrated.status.success(),
+            "{}",
+            String::from_utf8_lossy(&migrated.stderr)
+        );
+        run_grants(&self.url("migrate")).await
+    }
+
+    async fn connect(&self, task: &str) -> sqlx::Result<PgConnection> {
+        PgConnection::connect(&self.url(task)).await
+    }
+
     pub fn url(&self, task: &str) -> String {
         let server = self.admin.rsplit('@').next().unwrap_or_default();
         format!("postgres://{}_{task}:secret@{server}", self.name)
@@ -51,6 +70,20 @@ async fn execute(db: &mut PgConnection, sql: String) -> sqlx::Result<()> {
         .execute(db)
         .await
         .map(drop)
+}
+
+async fn assert_denied(database: &Database, task: &str, statement: &str) -> anyhow::Result<()> {
+    let mut db = database.connect(task).await?;
+    let refused = execute(&mut db, statement.to_owned()).await.err();
+    let code = refused
+        .as_ref()
+        .and_then(|error| error.as_database_error()?.code());
+    assert_eq!(
+        code.as_deref(),
+        Some("42501"),
+        "{task}: {statement}: {refused:?}"
+    );
+    Ok(())
 }
 
 /// Statements that each role must be denied.
@@ -101,18 +134,7 @@ const OPERATE: [&str; 19] = [
 async fn each_task_has_a_role_that_can_do_its_work_and_nothing_else() -> anyhow::Result<()> {
     let nats = Nats::start().await?;
     let database = Database::new().await?;
-    let mut migrate = Command::new(program(TEMPLATE).await?);
-    let migrated = migrate
-        .arg("migrate")
-        .env("DATABASE_URL", database.url("migrate"))
-        .output()
-        .await?;
-    ensure!(
-        migrated.status.success(),
-        "{}",
-        String::from_utf8_lossy(&migrated.stderr)
-    );
-    run_grants(&database.url("migrate")).await?;
+    database.migrate().await?;
 
     let run = database.url("run");
     let relay = database.url("relay");
@@ -213,19 +235,40 @@ async fn each_task_has_a_role_that_can_do_its_work_and_nothing_else() -> anyhow:
         .await?;
     }
     for (task, statement) in DENIED {
-        let mut db = PgConnection::connect(&database.url(task)).await?;
-        let refused = execute(&mut db, statement.to_owned()).await.err();
-        let code = refused.as_ref().and_then(|error| {
-            error
-                .as_database_error()?
-                .code()
-                .map(|code| code.into_owned())
-        });
-        assert_eq!(
-            code.as_deref(),
-            Some("42501"),
-            "{task}: {statement}: {refused:?}"
+        assert_denied(&database, task, statement).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs psql"]
+async fn an_operator_cannot_rewrite_who_has_done_what() -> anyhow::Result<()> {
+    let database = Database::new().await?;
+    database.migrate().await?;
+    // A deployment of 0.5.2 has these privileges when its next migration Job begins.
+    let old_grant = format!(
+        "GRANT INSERT, UPDATE ON operator_actions TO {}_operate",
+        database.name
+    );
+    execute(&mut database.connect("migrate").await?, old_grant).await?;
+    database.migrate().await?;
+
+    for (column, value) in [
+        ("action_id", "gen_random_uuid()"),
+        ("operator", "'bob'"),
+        ("database_user", "'bob'"),
+        ("command", "'requeue'"),
+        ("started_at", "'2020-01-01'"),
+    ] {
+        let rewrite = format!("UPDATE operator_actions SET {column} = {value}");
+        assert_denied(&database, "operate", &rewrite).await?;
+    }
+    for (column, value) in [("database_user", "'bob'"), ("started_at", "'2020-01-01'")] {
+        let forge = format!(
+            "INSERT INTO operator_actions (action_id, operator, command, details, {column})
+             VALUES (gen_random_uuid(), 'bob', 'purge', '{{}}', {value})"
         );
+        assert_denied(&database, "operate", &forge).await?;
     }
     Ok(())
 }
