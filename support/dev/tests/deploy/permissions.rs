@@ -18,24 +18,29 @@ struct User {
     password: &'static str,
     /// The stream that the service publishes to.
     stream: &'static str,
+    /// The stream that the service consumes.
+    consumed: &'static str,
 }
 
 const ORDER_USER: User = User {
     name: "order-service",
     password: "order-secret",
     stream: "ORDERS",
+    consumed: "PAYMENTS",
 };
 
 const PAYMENT_USER: User = User {
     name: "payment-service",
     password: "payment-secret",
     stream: "PAYMENTS",
+    consumed: "ORDERS",
 };
 
 const TEMPLATE_USER: User = User {
     name: TEMPLATE,
     password: "template-secret",
     stream: "PARCELS",
+    consumed: "SAMPLES",
 };
 
 const USERS: [User; 3] = [ORDER_USER, PAYMENT_USER, TEMPLATE_USER];
@@ -126,6 +131,36 @@ async fn a_user_may_not_change_the_settings_of_its_stream() -> Result<()> {
 
         let refusal = format!("Permissions Violation for Publish to \"{update}\"");
         assert!(received.contains(&refusal), "{received}");
+    }
+    Ok(())
+}
+
+/// The short form of an ack is `$JS.ACK.STREAM.CONSUMER` and five more tokens, which NATS does not
+/// check. The body `+NXT` asks for the next message, so whoever may send a consumer's acks can read
+/// its stream.
+#[tokio::test]
+async fn a_user_may_acknowledge_in_both_forms_but_only_for_its_own_consumer() -> Result<()> {
+    let broker = SecuredBroker::start().await?;
+    for user in &USERS {
+        let own = format!("{}.{}", user.consumed, user.name);
+        for (subject, is_allowed) in [
+            (format!("$JS.ACK.{own}.1.7.7.1799072919074168591.0"), true),
+            (
+                format!("$JS.ACK._.szMpdrwD.{own}.1.7.7.1799072919074168591.0"),
+                true,
+            ),
+            (format!("$JS.ACK.HR.payroll.{own}.1.1.1"), false),
+        ] {
+            let command = format!("PUB {subject} _INBOX_{}.1 4\r\n+NXT\r\n", user.name);
+            let received = broker.send(user, &command).await?;
+
+            let refusal = format!("Permissions Violation for Publish to \"{subject}\"");
+            assert_eq!(
+                !received.contains(&refusal),
+                is_allowed,
+                "{subject}: {received}"
+            );
+        }
     }
     Ok(())
 }
