@@ -5,7 +5,9 @@ use std::fs::read_to_string;
 use anyhow::{Context, Result, ensure};
 use async_nats::ConnectOptions;
 use serde_json::json;
-use test_support::{Nats, Service, TEMPLATE, eventually, new_database, service_folder, workspace};
+use test_support::{
+    Nats, Service, TEMPLATE, eventually, new_database, service_folder, wait_until, workspace,
+};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -71,25 +73,36 @@ impl SecuredBroker {
         Ok(Self { nats })
     }
 
-    /// Sends commands of the NATS protocol as `user`, and returns all that the broker has sent back.
-    ///
-    /// The broker handles one connection's commands in order, so every refusal arrives before the
-    /// response to the final `PING`.
-    async fn send(&self, user: &User, commands: &str) -> Result<String> {
+    async fn connect(&self, user: &User) -> Result<BufReader<TcpStream>> {
         let address = self.nats.url().trim_start_matches("nats://");
         let mut socket = TcpStream::connect(address).await?;
         let login = json!({"user": user.name, "pass": user.password, "verbose": false});
-        let request = format!("CONNECT {login}\r\n{commands}PING\r\n");
-        socket.write_all(request.as_bytes()).await?;
-
-        let mut socket = BufReader::new(socket);
-        let mut received = String::new();
-        while !received.ends_with("PONG\r\n") {
-            let length = timeout(WAIT_TIMEOUT, socket.read_line(&mut received)).await??;
-            ensure!(length > 0, "the broker closed the connection: {received}");
-        }
-        Ok(received)
+        socket
+            .write_all(format!("CONNECT {login}\r\n").as_bytes())
+            .await?;
+        Ok(BufReader::new(socket))
     }
+
+    /// Does an [`exchange`] on a new connection of `user`.
+    async fn send(&self, user: &User, commands: &str) -> Result<String> {
+        exchange(&mut self.connect(user).await?, commands).await
+    }
+}
+
+/// Sends commands of the NATS protocol, and returns all that the broker has sent back.
+///
+/// The broker handles one connection's commands in order, so every refusal arrives before the
+/// response to the final `PING`.
+async fn exchange(socket: &mut BufReader<TcpStream>, commands: &str) -> Result<String> {
+    socket
+        .write_all(format!("{commands}PING\r\n").as_bytes())
+        .await?;
+    let mut received = String::new();
+    while !received.ends_with("PONG\r\n") {
+        let length = timeout(WAIT_TIMEOUT, socket.read_line(&mut received)).await??;
+        ensure!(length > 0, "the broker closed the connection: {received}");
+    }
+    Ok(received)
 }
 
 /// With `allow_responses`, a user may publish to the reply address of any message that it has
@@ -162,6 +175,33 @@ async fn a_user_may_acknowledge_in_both_forms_but_only_for_its_own_consumer() ->
             );
         }
     }
+    Ok(())
+}
+
+/// The last step of a rotation removes the old user, and reloads the broker.
+#[tokio::test]
+async fn a_reload_disconnects_a_user_that_was_removed() -> Result<()> {
+    let broker = SecuredBroker::start().await?;
+    let mut thief = broker.connect(&ORDER_USER).await?;
+    exchange(&mut thief, "").await?;
+
+    let without_user =
+        "no_auth_user: fixture\nauthorization { users: [{user: fixture, password: fixture}] }";
+    broker.nats.reload_with(without_user).await?;
+
+    wait_until(
+        WAIT_TIMEOUT,
+        "the thief's connection has ended",
+        async || {
+            ensure!(
+                exchange(&mut thief, "").await.is_err(),
+                "the broker still responds"
+            );
+            Ok(())
+        },
+    )
+    .await?;
+    assert!(broker.send(&ORDER_USER, "").await.is_err());
     Ok(())
 }
 

@@ -27,12 +27,7 @@ impl Database {
             format!("CREATE ROLE {name} CREATEROLE CREATEDB; SET ROLE {name}");
         execute(&mut db, become_administrator).await?;
 
-        let page = std::fs::read_to_string(workspace().join("docs/deploy.md"))?;
-        let statements = page
-            .lines()
-            .skip_while(|line| !line.starts_with("CREATE ROLE"))
-            .take_while(|line| *line != "```");
-        for statement in statements {
+        for statement in statements_from("CREATE ROLE shipping_migrate")? {
             let statement = statement.replace("shipping", &name).replace('…', "secret");
             execute(&mut db, statement).await?;
         }
@@ -63,6 +58,20 @@ impl Database {
         let server = self.admin.rsplit('@').next().unwrap_or_default();
         format!("postgres://{}_{task}:secret@{server}", self.name)
     }
+}
+
+/// Returns the lines of a code block in deploy.md, from the line that begins with `start`.
+fn statements_from(start: &str) -> anyhow::Result<Vec<String>> {
+    let page = std::fs::read_to_string(workspace().join("docs/deploy.md"))?;
+    let statements: Vec<String> = page
+        .lines()
+        .map(str::trim)
+        .skip_while(|line| !line.starts_with(start))
+        .take_while(|line| *line != "```")
+        .map(str::to_owned)
+        .collect();
+    ensure!(!statements.is_empty(), "deploy.md lacks {start}");
+    Ok(statements)
 }
 
 async fn execute(db: &mut PgConnection, sql: String) -> sqlx::Result<()> {
@@ -271,6 +280,54 @@ async fn an_operator_cannot_rewrite_who_has_done_what() -> anyhow::Result<()> {
         assert_denied(&database, "operate", &forge).await?;
     }
     Ok(())
+}
+
+/// Follows two rotations of deploy.md, as an administrator who is no superuser.
+#[tokio::test]
+#[ignore = "needs psql"]
+async fn a_rotation_locks_out_a_thief_who_is_connected() -> anyhow::Result<()> {
+    let database = Database::new().await?;
+    database.migrate().await?;
+    let name = &database.name;
+    let mut admin = PgConnection::connect(&database.admin).await?;
+    execute(&mut admin, format!("SET SESSION AUTHORIZATION {name}")).await?;
+    let mut follow = async |start: &str, login: &str| {
+        for statement in statements_from(start)? {
+            let statement = statement
+                .replace("shipping_run", &format!("{name}_{login}"))
+                .replace('…', "secret");
+            execute(&mut admin, statement).await?;
+        }
+        anyhow::Ok(())
+    };
+    follow("CREATE ROLE shipping_run_2", "run").await?;
+
+    let write = || "DELETE FROM parcels".to_owned();
+    let mut thieves = Vec::new();
+    for login in ["run", "run_2"] {
+        let mut thief = database.connect(login).await?;
+        execute(
+            &mut thief,
+            format!("SELECT lo_create(0); SET ROLE {name}_run"),
+        )
+        .await?;
+        execute(&mut thief, write()).await?;
+        thieves.push(thief);
+    }
+
+    for (login, mut thief) in std::iter::zip(["run", "run_2"], thieves) {
+        follow("GRANT shipping_run TO", login).await?;
+        wait_until(WAIT_TIMEOUT, "the thief's session has ended", async || {
+            ensure!(
+                execute(&mut thief, write()).await.is_err(),
+                "{login} still writes"
+            );
+            Ok(())
+        })
+        .await?;
+        assert!(database.connect(login).await.is_err(), "{login} can log in");
+    }
+    follow("DROP OWNED BY shipping_run_2", "run").await
 }
 
 /// The runbook has an operator run the command in the service's own pod, where `DATABASE_URL` names
