@@ -3,18 +3,22 @@
 #
 # The services read their URL with sqlx, which writes a setting as `?options[search_path]=shop`. psql
 # refuses that form, so this script turns it into `?options=-c search_path=shop`. psql is also stricter
-# about the characters that a URL must escape, and its error would show the password.
+# about the characters that a URL must escape, and its error would show the password, so this script
+# escapes them. psql can still quote a URL that the services refuse too, but the migration Job stops before
+# it gets here with such a URL.
 set -euf
 
-server=${DATABASE_URL%%\?*}
-query=${DATABASE_URL#"$server"}
-# Escapes each % that begins no escape, and each @ but the last.
-server=$(printf %s "$server" | sed -e 's/%/%25/g; s/%25\([0-9A-Fa-f]\{2\}\)/%\1/g' -e :again -e 's/@\(.*@\)/%40\1/' -e 't again')
+# Escapes each % that begins no escape.
+url=$(printf %s "$DATABASE_URL" | sed 's/%/%25/g; s/%25\([0-9A-Fa-f]\{2\}\)/%\1/g')
+server=${url%%\?*}
+query=${url#"$server"}
+# Escapes each @ and each space before the last @.
+server=$(printf %s "$server" | sed -e :again -e 's/@\(.*@\)/%40\1/; s/ \(.*@\)/%20\1/' -e 't again')
 
 parameters= options=
 for parameter in $(printf %s "${query#\?}" | sed 's/[+ ]/%20/g; s/&/ /g; s/%5[Bb]/[/g; s/%5[Dd]/]/g'); do
   name=${parameter%%=*}
-  value=$(printf %s "${parameter#*=}" | sed 's/=/%3D/g')
+  value=$(printf %s "${parameter#*=}" | sed 's/=/%3D/g; s/@/%40/g')
   case $name in
     options) options="$options%20$value" ;;
     options\[*\])

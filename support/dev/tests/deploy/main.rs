@@ -6,6 +6,7 @@ mod hosted;
 mod kubernetes;
 mod manifests;
 mod permissions;
+mod psql;
 mod roles;
 mod schema;
 mod settings;
