@@ -1,8 +1,8 @@
 # docker compose up --build --wait        PostgreSQL, NATS, the services, and the web UI on http://localhost:8000
 # docker compose --profile '*' down -v    removes them with their data
 #
-# With RELAY=cdc, the relays read the WAL (docs/cdc.md). Ports are open to this machine only, and the passwords are for
-# development.
+# With RELAY=cdc, the relays read the WAL (docs/cdc.md). The passwords are for development. Ports are published on
+# 127.0.0.1, but before Docker 28, other machines on your local network can reach them too.
 
 include: [deploy/compose.observability.yml] # only with --profile observability
 

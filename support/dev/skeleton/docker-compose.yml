@@ -2,7 +2,8 @@
 # docker compose --profile '*' down -v    removes them with their data
 #
 # If the library's repository is private, run `CARGO_HOME=target/docker cargo fetch` first (see the Dockerfile).
-# Ports are open to this machine only, and the passwords are for development.
+# The passwords are for development. Ports are published on 127.0.0.1, but before Docker 28, other machines on your
+# local network can reach them too.
 # `cargo dev new` adds each service at the comments that say so, so keep those comments.
 
 x-program: &program
