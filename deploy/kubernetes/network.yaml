@@ -1,5 +1,6 @@
-# Clients reach the API, the kubelet and Prometheus reach the admin listener. The programs reach only what they need: add
-# what your service calls, and the receiver of its traces.
+# Clients reach the API, the kubelet and Prometheus reach the admin listener. The programs reach only the ports below,
+# but on any host, so add `to` if you want to limit the hosts too. Add the ports that your service calls, and that of the
+# receiver of its traces.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: { name: service, labels: { release-step: prepare } }
