@@ -9,9 +9,7 @@ use uuid::Uuid;
 
 use crate::checker::Checker;
 use crate::gateway::{Call, MockGateway, Reply};
-use crate::stripe::{
-    FakeStripe, Step, StripeCall, StripeReply, TimedChange, WEBHOOK_SECRET, send_webhook,
-};
+use crate::stripe::{FakeStripe, Step, StripeCall, StripeReply, TimedChange};
 use crate::stripe_account::StripeIntent;
 
 /// Longer than any pause of a process: a key must outlive the attempt that has sent it.
@@ -103,8 +101,10 @@ impl Provider {
             }
             if reported.contains(&payment_id) {
                 stripe.change(order_id, StripeIntent::refund_in_dashboard);
+                stripe.notify(service, "charge.refunded", order_id).await?;
+            } else {
+                stripe.notify(service, "refund.failed", order_id).await?;
             }
-            send_webhook(service, "refund.failed", payment_id, WEBHOOK_SECRET, 0).await?;
         }
         Ok(())
     }

@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use anyhow::Context;
 use aws_lc_rs::hmac;
 use axum::extract::{Form, State};
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
@@ -150,6 +151,22 @@ impl FakeStripe {
             .for_each(change);
     }
 
+    /// Sends payment-service a webhook about the confirmed intent of an order, or about that intent's
+    /// charge or last refund. Returns the status.
+    pub async fn notify(
+        &self,
+        service: &Service,
+        event_type: &str,
+        order_id: Uuid,
+    ) -> anyhow::Result<u16> {
+        let mut intents = self.intents().into_iter();
+        let intent = intents
+            .find(|intent| intent.order_id == Some(order_id) && intent.to_ledger().is_some())
+            .context("the order has no confirmed intent")?;
+        let object = intent.webhook_object(event_type);
+        Ok(send_event(service, event_type, &object, WEBHOOK_SECRET, 0).await?)
+    }
+
     /// Every intent, oldest first.
     pub fn intents(&self) -> Vec<StripeIntent> {
         self.server.books().intents.clone()
@@ -169,7 +186,8 @@ impl FakeStripe {
     }
 }
 
-/// Sends payment-service an event about a payment, signed `age` seconds ago. Returns the status.
+/// Sends payment-service an event whose object names a payment, signed `age` seconds ago. Returns the
+/// status. Not every refund names its payment, so send a refund's events with [`FakeStripe::notify`].
 pub async fn send_webhook(
     service: &Service,
     event_type: &str,
@@ -177,8 +195,18 @@ pub async fn send_webhook(
     secret: &str,
     age: u64,
 ) -> reqwest::Result<u16> {
-    let body =
-        json!({"type": event_type, "data": {"object": {"metadata": {"payment_id": payment_id}}}});
+    let object = json!({"metadata": {"payment_id": payment_id}});
+    send_event(service, event_type, &object, secret, age).await
+}
+
+async fn send_event(
+    service: &Service,
+    event_type: &str,
+    object: &Value,
+    secret: &str,
+    age: u64,
+) -> reqwest::Result<u16> {
+    let body = json!({"type": event_type, "data": {"object": object}});
     let time = unix_time() - age;
     let key = hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
     let tag = hmac::sign(&key, format!("{time}.{body}").as_bytes());
@@ -300,7 +328,10 @@ impl Server {
             books.responses.insert(key.clone(), response.clone());
         }
         match reply {
-            StripeReply::DoneThen(delay, change) => self.change_later(request, &[(delay, change)]),
+            // After a refused second refund, the change could hit a later refund from the dashboard.
+            StripeReply::DoneThen(delay, change) if response.0.is_success() => {
+                self.change_later(request, &[(delay, change)]);
+            }
             StripeReply::RequiresAction(changes) => self.change_later(request, changes),
             _ => {}
         }
@@ -356,8 +387,8 @@ impl Books {
             }
             Step::List => self.list(&request.form),
             Step::Search => self.search(&request.form),
-            step => match self.find(request.intent_id.as_deref()) {
-                Some(intent) => apply_to_intent(intent, step, reply),
+            _ => match self.find(request.intent_id.as_deref()) {
+                Some(intent) => apply_to_intent(intent, request, reply),
                 None => error(404, "resource_missing"),
             },
         }
@@ -392,9 +423,9 @@ impl Books {
     }
 }
 
-fn apply_to_intent(intent: &mut StripeIntent, step: Step, reply: StripeReply) -> Response {
+fn apply_to_intent(intent: &mut StripeIntent, request: &Request, reply: StripeReply) -> Response {
     let unexpected_state = || error(400, "payment_intent_unexpected_state");
-    match (step, reply) {
+    match (request.step, reply) {
         (Step::Confirm, _) if intent.status != "requires_confirmation" => {
             return unexpected_state();
         }
@@ -415,6 +446,8 @@ fn apply_to_intent(intent: &mut StripeIntent, step: Step, reply: StripeReply) ->
         (Step::Refund, _) => {
             intent.refunds.push("succeeded");
             intent.api_refunds += 1;
+            let payment_id = request.form.get("metadata[payment_id]");
+            intent.refund_payment_id = payment_id.and_then(|id| id.parse().ok());
             return ok(json!({"id": "re_1", "status": "succeeded"}));
         }
         _ => {}

@@ -20,6 +20,8 @@ pub struct StripeIntent {
     pub refunds: Vec<&'static str>,
     /// How many of the refunds were requested through the API, and not in the dashboard.
     pub api_refunds: usize,
+    /// From the metadata of the last refund, which inherits nothing from its intent.
+    pub(crate) refund_payment_id: Option<Uuid>,
     /// From the metadata; `None` if the intent is not ours.
     pub payment_id: Option<Uuid>,
     /// From the metadata; `None` if the intent is not ours.
@@ -39,6 +41,7 @@ impl StripeIntent {
             status: "requires_confirmation",
             refunds: Vec::new(),
             api_refunds: 0,
+            refund_payment_id: None,
             payment_id: field("metadata[payment_id]").parse().ok(),
             order_id: field("metadata[order_id]").parse().ok(),
             amount: field("amount").parse().unwrap_or_default(),
@@ -76,6 +79,7 @@ impl StripeIntent {
     pub fn refund_in_dashboard(&mut self) {
         if self.is_refundable() {
             self.refunds.push("succeeded");
+            self.refund_payment_id = None;
         }
     }
 
@@ -105,6 +109,19 @@ impl StripeIntent {
             "last_payment_error": self.decline_code.map(card_error),
             "latest_charge": (self.status == "succeeded").then_some(charge),
         })
+    }
+
+    /// Returns the object of a webhook about this intent. A charge has a copy of its intent's metadata,
+    /// but a refund has only the metadata of its own request.
+    pub(crate) fn webhook_object(&self, event_type: &str) -> Value {
+        if !event_type.starts_with("refund.") && event_type != "charge.refund.updated" {
+            return json!({"metadata": self.to_json()["metadata"]});
+        }
+        let metadata = match self.refund_payment_id {
+            Some(id) => json!({"payment_id": id}),
+            None => json!({}),
+        };
+        json!({"payment_intent": self.id, "status": self.refunds.last(), "metadata": metadata})
     }
 
     /// Returns `None` for an intent that is not ours, or that nobody has confirmed.

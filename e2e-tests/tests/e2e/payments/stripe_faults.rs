@@ -78,7 +78,7 @@ async fn assert_settled(pair: &Pair, stripe: &FakeStripe, orders: &[Uuid]) {
 }
 
 /// Sends a webhook about the order's payment, and waits until a look-up has followed.
-async fn notify(pair: &Pair, event_type: &str, order: Uuid) {
+async fn notify(pair: &Pair, stripe: &FakeStripe, event_type: &str, order: Uuid) {
     let count_checks = async || -> i64 {
         let sql = "SELECT count(*) FROM processed_events WHERE consumer = 'timeouts'";
         sqlx::query_scalar(sql)
@@ -87,8 +87,7 @@ async fn notify(pair: &Pair, event_type: &str, order: Uuid) {
             .unwrap()
     };
     let before = count_checks().await;
-    let payment = pair.payment_of(order).await.unwrap().id;
-    let status = send_webhook(&pair.payments[0], event_type, payment, WEBHOOK_SECRET, 0);
+    let status = stripe.notify(&pair.payments[0], event_type, order);
     assert_eq!(status.await.unwrap(), 200);
     eventually(WAIT_TIMEOUT, "the payment is looked up", async || {
         if count_checks().await > before {
@@ -215,9 +214,8 @@ async fn the_webhooks_that_confirm_a_final_payment_cost_no_look_up() {
         ),
     ] {
         pair.await_status(order, status).await;
-        let payment = pair.payment_of(order).await.unwrap().id;
         for event_type in event_types.split(' ').chain(["payment_intent.created"]) {
-            let sent = send_webhook(&pair.payments[0], event_type, payment, WEBHOOK_SECRET, 0);
+            let sent = stripe.notify(&pair.payments[0], event_type, order);
             assert_eq!(sent.await.unwrap(), 200);
         }
     }
@@ -227,8 +225,35 @@ async fn the_webhooks_that_confirm_a_final_payment_cost_no_look_up() {
     await_rows(&pair.payments_db, checks, &["0,0"]).await;
 
     stripe.change(paid, StripeIntent::refund_in_dashboard);
-    notify(&pair, "charge.refunded", paid).await;
+    notify(&pair, &stripe, "charge.refunded", paid).await;
     pair.await_status(paid, "refunded").await;
+}
+
+#[tokio::test]
+async fn only_the_audit_notices_that_a_refund_from_the_dashboard_has_failed() {
+    let stripe = FakeStripe::start(ordinary).await;
+    let pair = pair(&stripe).start().await;
+    let order = place(&pair, 100).await;
+    pair.await_status(order, "paid").await;
+    stripe.change(order, StripeIntent::refund_in_dashboard);
+    notify(&pair, &stripe, "charge.refunded", order).await;
+    pair.await_status(order, "refunded").await;
+
+    stripe.change(order, StripeIntent::return_refund);
+    for event_type in ["refund.failed", "refund.updated", "charge.refund.updated"] {
+        let sent = stripe.notify(&pair.payments[0], event_type, order);
+        assert_eq!(sent.await.unwrap(), 200);
+    }
+    // A webhook commits its timeout before it responds, so none can be on its way.
+    let checks = "SELECT (SELECT count(*) FROM inbox_timeouts), count(*) FROM processed_events
+                  WHERE consumer = 'timeouts'";
+    await_rows(&pair.payments_db, checks, &["0,1"]).await;
+
+    let audit = audit_with(&pair, &stripe.settings(), &["--json"]).await;
+    assert_eq!(
+        (audit.code, kinds(&audit.json())["charge_differs"].len()),
+        (1, 1)
+    );
 }
 
 /// If each signature cost a hash of the body, these requests would take many minutes.
@@ -287,8 +312,8 @@ async fn a_refund_that_the_bank_returns_is_critical_and_is_not_repeated() {
 
     let ctl = payments_ctl(&pair);
     for order in orders {
-        notify(&pair, "refund.failed", order).await;
-        notify(&pair, "refund.failed", order).await;
+        notify(&pair, &stripe, "refund.failed", order).await;
+        notify(&pair, &stripe, "refund.failed", order).await;
         let reason = "the refund has failed and is not repeated: expired_or_canceled_card";
         ctl.await_problem(&format!("for order {order} is not refunded: {reason}"))
             .await;
@@ -306,9 +331,9 @@ async fn a_refund_that_the_bank_returns_is_critical_and_is_not_repeated() {
 
     // The operator refunds one payment in the dashboard, and takes the other one over.
     stripe.change(orders[0], StripeIntent::refund_in_dashboard);
-    notify(&pair, "charge.refunded", orders[0]).await;
+    notify(&pair, &stripe, "charge.refunded", orders[0]).await;
     write_off(&pair, pair.payment_of(orders[1]).await.unwrap().id).await;
-    notify(&pair, "charge.refunded", orders[1]).await;
+    notify(&pair, &stripe, "charge.refunded", orders[1]).await;
     await_rows(
         &pair.payments_db,
         "SELECT problem FROM outboxctl_problems()",
@@ -351,7 +376,7 @@ async fn a_payment_that_an_operator_has_taken_over_is_never_refunded() {
     )
     .await;
     is_disputed.store(false, Ordering::SeqCst);
-    notify(&pair, "charge.refunded", order).await;
+    notify(&pair, &stripe, "charge.refunded", order).await;
     assert_eq!(stripe.intents()[0].refunds, [""; 0]);
     ctl.json(&["status"]).await;
 }
