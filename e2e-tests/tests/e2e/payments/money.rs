@@ -254,6 +254,44 @@ async fn a_dead_letter_keeps_its_charge_past_the_deadline_and_its_retry_pays_the
     assert_audits_pass(&pair, &gateway, 1).await;
 }
 
+/// Without a charge's id, the deadline holds even if the gateway does not answer.
+#[tokio::test]
+#[ignore = "long drill"]
+async fn a_failed_look_up_declines_an_old_dead_letter_unless_the_deadline_is_raised() {
+    for (deadline, order_status, charge_status) in
+        [("1d", "declined", "refunded"), ("3d", "paid", "captured")]
+    {
+        let gateway = MockGateway::start(|_| Reply::Done).await;
+        let pair = pair(&gateway)
+            .payment_setting("PAYMENT_DEADLINE", deadline)
+            .start()
+            .await;
+        let (order, created) = charged_dead_letter(&pair).await;
+        let days_pass = "UPDATE charge_intents SET ordered_at = now() - interval '2 days'";
+        run(&pair.payments_db, days_pass).await;
+        allow_payments(&pair).await;
+
+        gateway.forbid_look_ups();
+        resolve_dead_letter(&pair, "retry", created).await;
+        let has_failed = "SELECT EXISTS (SELECT FROM payments WHERE refund_error LIKE '%403%')
+                              OR EXISTS (SELECT FROM parked_events WHERE last_error LIKE '%403%')";
+        await_rows(&pair.payments_db, has_failed, &["t"]).await;
+        gateway.allow_look_ups();
+
+        pair.await_status(order, order_status).await;
+        await_charge(&gateway, order, charge_status).await;
+    }
+}
+
+/// Waits until the order has exactly one charge, with this status.
+async fn await_charge(gateway: &MockGateway, order: Uuid, status: &str) {
+    eventually(WAIT_TIMEOUT, status, async || {
+        let statuses = gateway.statuses_of(order);
+        (statuses == [status]).then_some(()).ok_or(statuses)
+    })
+    .await;
+}
+
 /// The gateway still replays its first response, which says `captured`.
 #[tokio::test]
 #[ignore = "long drill"]
