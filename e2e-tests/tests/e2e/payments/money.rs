@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use e2e_tests::{Call, MockGateway, Pair, PairBuilder, Reply, Service};
 use serde_json::{Value, json};
@@ -494,6 +495,31 @@ async fn no_order_is_paid_with_a_refunded_charge_before_a_restore() {
     pair.await_status(order, "declined").await;
     assert_eq!(gateway.statuses_of(order), ["refunded"]);
     assert_audits_pass(&pair, &gateway, 2).await;
+}
+
+/// A rejection leaves no charge for the look-up to find, and the gateway has forgotten the key.
+#[tokio::test]
+#[ignore = "long drill"]
+async fn a_rejected_order_that_a_restore_charges_stays_declined_and_is_refunded() {
+    let (gateway, rejects) = failing_gateway(402, |call| !call.is_refund()).await;
+    let gateway = gateway.with_key_lifetime(Duration::ZERO);
+    let pair = pair(&gateway).start().await;
+    let postgres = Postgres::shared().await.unwrap();
+    let backup = postgres.save_database(&pair.payments_url).await.unwrap();
+    let order = pair.place(100, "EUR").await.id;
+    pair.await_status(order, "declined").await;
+
+    rejects.store(false, Ordering::Relaxed);
+    postgres.restore_database(&backup).await.unwrap();
+
+    await_charge(&gateway, order, "refunded").await;
+    await_rows(
+        &pair.payments_db,
+        "SELECT status FROM payments",
+        &["declined"],
+    )
+    .await;
+    assert_eq!(pair.order(order).await.status, "declined");
 }
 
 /// Neither event was published, so nothing shows that the payment was ever captured.
