@@ -5,6 +5,10 @@
 SELECT current_database() AS database, current_database() || '_run' AS run, current_database() || '_relay' AS relay,
        current_database() || '_operate' AS operate, current_schema() AS schema \gset
 
+-- Some statements below take back a part of what an earlier one has granted. Without the transaction, the
+-- service could rewrite the audit log in between, and for good if this file failed there.
+BEGIN;
+
 REVOKE CONNECT, TEMPORARY ON DATABASE :"database" FROM PUBLIC;
 GRANT CONNECT ON DATABASE :"database" TO :"run", :"relay", :"operate";
 GRANT USAGE ON SCHEMA :"schema" TO :"run", :"relay", :"operate";
@@ -41,9 +45,9 @@ GRANT INSERT ON inbox_rebuilds TO :"operate";
 -- its progress, and an erasure removes payloads from `details`.
 --
 -- A privilege on the whole table would override those on its columns, so the REVOKE removes any that
--- the role has. The transaction keeps a running command from seeing the moment in between.
-BEGIN;
+-- the role has.
 REVOKE INSERT, UPDATE ON operator_actions FROM :"operate";
 GRANT INSERT (action_id, operator, command, event_count, details, ended_at),
     UPDATE (event_count, details, ended_at) ON operator_actions TO :"operate";
+
 COMMIT;
