@@ -62,14 +62,14 @@ pub fn init(options: &Init) -> anyhow::Result<()> {
     warn_about_the_pin(options, &origin)
 }
 
-/// A clone of an empty repository counts as empty.
+/// A clone of an empty repository counts as empty, and so does a folder that the Finder of macOS has opened.
 fn ensure_is_empty(path: &Path) -> anyhow::Result<()> {
     if !path.exists() {
         return Ok(());
     }
     for entry in std::fs::read_dir(path).with_context(|| path.display().to_string())? {
         ensure!(
-            entry?.file_name() == ".git",
+            matches!(entry?.file_name().to_str(), Some(".git" | ".DS_Store")),
             "{} is not empty: choose a new folder",
             path.display()
         );
