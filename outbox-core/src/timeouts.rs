@@ -11,6 +11,9 @@
 //! or has no handler for it. That is because other processes are not woken by the commit, and find
 //! the timeout only at their next poll.
 //!
+//! After a restart or a restore of the database, no timeout starts until the library has tried to
+//! repair what was lost, because a lost change may have cancelled that timeout.
+//!
 //! A timeout never passes through the broker. It waits in the table `inbox_timeouts`, and when it
 //! is due, it becomes a parked event of the subscription `timeouts`. So a handler that fails gets
 //! the same retries and dead letters as the handler of any other event.
@@ -69,6 +72,7 @@ use crate::consumer::handlers::{CallResult, ErasedHandler, HandlerFuture};
 use crate::consumer::{Consumer, Handlers, Subscription};
 use crate::db::{begin_indexed, interval, with_db_timeout};
 use crate::event::{AggregateId, CAUSED_BY_MESSAGE, DomainEvent, Envelope};
+use crate::handler::HandlerError;
 use crate::nats::wire::UNORDERED_PREFIX;
 use crate::outbox::admission::Decision;
 use crate::outbox::{Error, Outbox, Transaction, derived};
@@ -229,10 +233,19 @@ impl Dispatcher {
                 admission.wait_for(Decision::allows_writes).await;
                 let result = self.park_due().await;
                 self.outbox.health.report(NAME, &result);
-                let Ok(DueTimeouts { parked, is_idle }) = result else {
+                let Ok(DueTimeouts {
+                    parked,
+                    is_idle,
+                    must_wait,
+                }) = result
+                else {
                     tokio::time::sleep(POLL_INTERVAL).await;
                     continue;
                 };
+                // Otherwise the reconciler could take five seconds to notice a plain restart.
+                if must_wait {
+                    self.outbox.wake_reconciler.notify();
+                }
                 if parked > 0 {
                     self.consumer.wake_parked_loop();
                 }
@@ -285,6 +298,32 @@ struct DueTimeouts {
     parked: i64,
     /// No timeout is due within [`IDLE_INTERVAL`].
     is_idle: bool,
+    /// A repair holds all timeouts back: see `with_repair!`.
+    must_wait: bool,
+}
+
+/// Gives a statement the one-row table `repair`. Its column `must_wait` is true while no timeout may
+/// start, because a repair may still cancel that timeout. Without this wait:
+///
+/// 1. A backup has the timeout that releases reservation 42.
+/// 2. The customer confirms, which cancels the timeout.
+/// 3. An operator restores the backup, in which the timeout is overdue by now.
+/// 4. The timeout's call releases the stock, before the repairer has cancelled the timeout again.
+///
+/// The write barrier alone does not prevent step 4, because it holds back only the transaction that
+/// follows the call. If a handler had cancelled the timeout, that handler's event comes again while
+/// the incident `inbox_rolled_back` is open, so timeouts wait for that incident too.
+macro_rules! with_repair {
+    ($statement:literal) => {
+        concat!(
+            "
+    WITH repair AS (
+        SELECT EXISTS (SELECT FROM outbox_reconciled_epoch WHERE epoch <> database_epoch())
+            OR EXISTS (SELECT FROM data_loss_incidents WHERE kind = 'inbox_rolled_back' AND resolved_at IS NULL) AS must_wait
+    ) ",
+            $statement
+        )
+    };
 }
 
 /// Moves the messages of due timeouts to `parked_events`. Each timeout keeps its row in
@@ -302,10 +341,10 @@ struct DueTimeouts {
 ///
 /// The deletions are safe, because a timeout that still has its row has not taken effect. Any
 /// record of that timeout in the inbox must be such a leftover.
-const PARK_DUE: &str = "
-    WITH due AS (
+const PARK_DUE: &str = with_repair!(",
+    due AS (
         SELECT *, (headers ->> 'ce-dataschemaversion')::bigint AS event_version FROM inbox_timeouts
-        WHERE payload IS NOT NULL AND due_at <= now()
+        WHERE payload IS NOT NULL AND due_at <= now() AND NOT (SELECT must_wait FROM repair)
           AND event_type || ' v' || (headers ->> 'ce-dataschemaversion') = ANY ($2)
         ORDER BY due_at LIMIT $3 FOR UPDATE SKIP LOCKED
     ), moved AS (
@@ -324,9 +363,9 @@ const PARK_DUE: &str = "
         SELECT $1, $1, $1, event_id, $4 || event_id, key, 1, event_type, event_version, headers, payload, 'ready', due_at FROM due
         ON CONFLICT DO NOTHING
     )
-    SELECT count(*) AS parked,
+    SELECT count(*) AS parked, (SELECT must_wait FROM repair),
            coalesce((SELECT min(due_at) FROM inbox_timeouts WHERE payload IS NOT NULL) > now() + $5, true) AS is_idle
-    FROM due";
+    FROM due");
 
 /// Wraps the handler of a timeout, and runs that handler only in the transaction that deletes the
 /// timeout's row. A cancellation deletes the same row, so either the handler or the cancellation
@@ -346,11 +385,17 @@ impl ErasedHandler for UnlessCancelled {
         epochs: Option<EpochSource>,
     ) -> HandlerFuture<'_, CallResult> {
         Box::pin(async move {
-            let pending =
-                sqlx::query(if self.is_external { START } else { FIND }).bind(envelope.id);
+            let must_wait =
+                sqlx::query_scalar(if self.is_external { START } else { FIND }).bind(envelope.id);
             let id = envelope.id;
-            let called = match with_db_timeout(pending.fetch_optional(&self.db)).await? {
-                Some(_) => Some(self.inner.call(with_cause(envelope), epochs).await?),
+            let called = match with_db_timeout(must_wait.fetch_optional(&self.db)).await? {
+                // `PARK_DUE` has not held this timeout back, because it was parked before the restore.
+                Some(true) => {
+                    return Err(HandlerError::Unavailable(
+                        "the timeout waits for the repair that follows a restart or a restore of the database".into(),
+                    ));
+                }
+                Some(false) => Some(self.inner.call(with_cause(envelope), epochs).await?),
                 None => None,
             };
             Ok(Arc::new((id, called)) as CallResult)
@@ -403,17 +448,20 @@ fn with_cause(mut timeout: Arc<Envelope>) -> Arc<Envelope> {
     timeout
 }
 
-const FIND: &str = "SELECT FROM inbox_timeouts WHERE event_id = $1";
+/// Returns whether the timeout must wait, or no row if the timeout is cancelled.
+const FIND: &str = with_repair!("SELECT must_wait FROM inbox_timeouts, repair WHERE event_id = $1");
 
 /// Marks a timeout as started before its external call, so that the timeout can no longer be
-/// cancelled.
+/// cancelled. A timeout that must wait is left as it is. The result is the same as that of `FIND`.
 ///
 /// A locked row belongs to a cancellation that has not committed yet. Waiting for the lock would
 /// hold a connection for as long as that transaction lasts, so `NOWAIT` makes this attempt fail,
 /// and the timeout is retried.
-const START: &str = "
-    UPDATE inbox_timeouts SET is_started = true
+const START: &str = with_repair!(
+    "
+    UPDATE inbox_timeouts SET is_started = is_started OR NOT must_wait FROM repair
     WHERE event_id = (SELECT event_id FROM inbox_timeouts WHERE event_id = $1 FOR UPDATE NOWAIT)
-    RETURNING true";
+    RETURNING must_wait"
+);
 
 const TAKE: &str = "DELETE FROM inbox_timeouts WHERE event_id = $1 RETURNING true";

@@ -13,7 +13,7 @@ use outbox_core::{
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use test_support::things::{ThingHappened, WAIT_TIMEOUT, context};
+use test_support::things::{ThingHappened, WAIT_TIMEOUT, context, run};
 use test_support::{await_rows, eventually};
 use uuid::Uuid;
 
@@ -275,6 +275,28 @@ async fn a_timeout_does_not_wait_for_an_open_cancellation() {
             .ok_or(())
     })
     .await;
+    assert_eq!(inbox.calls(), 1);
+}
+
+/// While the incident is open, a handler that has cancelled a timeout may still get its event again.
+#[tokio::test]
+async fn timeouts_wait_while_the_inbox_gets_its_lost_events_again() {
+    let inbox = Inbox::new().await;
+    schedule_due(&inbox, ["cancelled", "kept"], "apply").await;
+    let open = "INSERT INTO data_loss_incidents (incident_id, kind, stream, first_sequence, last_sequence, events)
+                VALUES (gen_random_uuid(), 'inbox_rolled_back', 'ORDERS', 1, 1, 1)";
+    run(&inbox.db, open).await;
+    let dispatcher = dispatcher(&inbox);
+
+    assert_eq!(dispatcher.run_once().await.unwrap(), 0);
+    assert!(try_cancel(&inbox, "cancelled").await);
+
+    run(
+        &inbox.db,
+        "UPDATE data_loss_incidents SET resolved_at = now()",
+    )
+    .await;
+    assert_eq!(dispatcher.run_once().await.unwrap(), 1);
     assert_eq!(inbox.calls(), 1);
 }
 

@@ -1,14 +1,16 @@
 //! Who makes a lost change again, if the change has scheduled a timeout or was made by one: a
-//! handler whenever that handler runs again, and otherwise the repairer.
+//! handler whenever that handler runs again, and otherwise the repairer. A timeout whose
+//! cancellation was lost waits for the repair.
 
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use outbox_core::config::ConsumerConfig;
 use outbox_core::testing::{TestInbox, make_timeout_due};
 use outbox_core::timeouts::{self, Dispatcher};
 use outbox_core::{
-    BoxError, DomainEvent, Envelope, Handler, HandlerError, Handlers, Outbox, Outcome, Received,
-    Repairer, Runtime, RuntimeConfig, Transaction,
+    BoxError, CallLimits, DomainEvent, Envelope, ExternalHandler, Handler, HandlerError, Handlers,
+    Outbox, Outcome, Received, Repairer, Runtime, RuntimeConfig, Transaction,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -27,6 +29,14 @@ struct Reserved;
 impl DomainEvent for Reserved {
     const AGGREGATE: &'static str = "reservation";
     const TYPE: &'static str = "Reserved";
+}
+
+#[derive(Serialize, Deserialize)]
+struct Confirmed;
+
+impl DomainEvent for Confirmed {
+    const AGGREGATE: &'static str = "reservation";
+    const TYPE: &'static str = "Confirmed";
 }
 
 /// Both the timeout, and the event that its handler appends.
@@ -93,6 +103,8 @@ impl Repairer for Reservations {
             .await?;
         if event.event_type == Reserved::TYPE {
             store_reservation(tx, key).await.unwrap();
+        } else if event.event_type == Confirmed::TYPE {
+            timeouts::cancel::<Expired>(tx, key).await?;
         } else {
             timeouts::cancel::<Expired>(tx, key).await?;
             store_expiry(tx, key).await?;
@@ -242,4 +254,110 @@ async fn a_timeout_that_the_backup_still_has_repeats_its_own_change() {
     service.assert_expired(&["a"]).await;
     await_rows(db, REPAIRED, &[]).await;
     running.stop().await;
+}
+
+/// Releases the stock of an expired reservation in another system, and remembers the keys.
+#[derive(Clone, Default)]
+struct Warehouse(Arc<Mutex<Vec<String>>>);
+
+impl Warehouse {
+    fn dispatcher(&self, service: &Service) -> Dispatcher {
+        let limits = CallLimits::from_timeout(Duration::from_hours(1));
+        let handlers = Handlers::new().on_external(self.clone(), &limits);
+        Dispatcher::new(service.outbox.clone(), handlers, ConsumerConfig::default()).unwrap()
+    }
+
+    fn released(&self) -> Vec<String> {
+        self.0.lock().unwrap().clone()
+    }
+}
+
+impl ExternalHandler<Expired> for Warehouse {
+    type Output = ();
+
+    async fn call(&self, timeout: &Received<Expired>) -> Result<(), HandlerError> {
+        let key = timeout.envelope.aggregate.key.clone();
+        self.0.lock().unwrap().push(key);
+        Ok(())
+    }
+
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        timeout: &Received<Expired>,
+        (): &(),
+    ) -> Result<(), HandlerError> {
+        Ok(store_expiry(tx, &timeout.envelope.aggregate.key).await?)
+    }
+}
+
+/// Leaves a due timeout parked, without having started a call.
+struct NotNow;
+
+impl Handler<Expired> for NotNow {
+    async fn handle(&self, _: &mut Transaction, _: &Received<Expired>) -> Result<(), HandlerError> {
+        Err(HandlerError::Unavailable("not now".into()))
+    }
+}
+
+/// The timeouts of two reservations are overdue in a restored backup, which lacks the confirmation
+/// of one of them. Only the other reservation may be released.
+async fn restore_a_cancelled_timeout(is_parked_at_backup: bool) {
+    let service = Service::new().await;
+    let db = &service.fixture.db;
+    for key in ["abandoned", "confirmed"] {
+        service.reserve_by_request(key).await;
+        make_timeout_due::<Expired>(db, key).await.unwrap();
+    }
+    if is_parked_at_backup {
+        let handlers = Handlers::new().on(NotNow);
+        let failing = Dispatcher::new(service.outbox.clone(), handlers, ConsumerConfig::default());
+        assert_eq!(failing.unwrap().run_once().await.unwrap(), 2);
+    }
+    run(db, "CREATE TABLE backup AS TABLE inbox_timeouts").await;
+    let mut tx = service.outbox.begin(&context()).await.unwrap();
+    timeouts::cancel::<Expired>(&mut tx, "confirmed")
+        .await
+        .unwrap();
+    tx.append("confirmed", 2, &Confirmed).unwrap();
+    tx.commit().await.unwrap();
+    drain(&service.fixture.relay()).await;
+    let restore = "DELETE FROM outbox_deliveries WHERE aggregate_sequence = 2;
+                   DELETE FROM outbox_events WHERE aggregate_sequence = 2;
+                   TRUNCATE inbox_timeouts;
+                   INSERT INTO inbox_timeouts TABLE backup";
+    run(db, restore).await;
+    begin_new_epoch(&service.fixture).await;
+    let end_backoff = "UPDATE parked_events SET next_attempt_at = now()";
+
+    let warehouse = Warehouse::default();
+    let dispatcher = warehouse.dispatcher(&service);
+    run(db, end_backoff).await;
+    let attempts = dispatcher.run_once().await;
+    assert_eq!(warehouse.released(), [""; 0]);
+    // A parked timeout has had an attempt, and the closed barrier has kept it from being parked again.
+    assert_eq!(attempts.ok(), (!is_parked_at_backup).then_some(0));
+
+    let running = service.repair().await;
+    run(db, end_backoff).await;
+    dispatcher.run_once().await.unwrap();
+    assert_eq!(warehouse.released(), ["abandoned"]);
+    await_rows(db, REPAIRED, &["Confirmed"]).await;
+    await_rows(
+        db,
+        "SELECT key FROM inbox_timeouts WHERE key = 'confirmed'",
+        &[],
+    )
+    .await;
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn an_overdue_timeout_makes_no_call_before_the_repairer_has_cancelled_it_again() {
+    restore_a_cancelled_timeout(false).await;
+}
+
+#[tokio::test]
+async fn a_timeout_that_was_parked_at_the_backup_waits_for_the_repairer_too() {
+    restore_a_cancelled_timeout(true).await;
 }
