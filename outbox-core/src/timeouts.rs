@@ -188,7 +188,7 @@ pub struct Dispatcher {
 
 impl Dispatcher {
     /// Creates a dispatcher that passes due timeouts to `handlers`. Fails if the settings are
-    /// invalid.
+    /// invalid, or if two handlers have the same `TYPE` and `VERSION`.
     ///
     /// Call this function inside a Tokio runtime, because it spawns tasks.
     pub fn new(

@@ -265,7 +265,15 @@ impl Handlers {
         self.routes.iter().any(|route| route.is_external)
     }
 
-    pub(super) fn check(&self) -> Result<(), ConfigError> {
+    /// Fails if [`find`](Self::find) could not choose between two handlers. A timeout or an event of
+    /// an unordered subscription has an aggregate type of its own, which matches no handler. So of
+    /// two handlers for a cart's `Expired` and a reservation's `Expired`, the last would get both.
+    pub(super) fn check(&self, is_ordered: bool) -> Result<(), ConfigError> {
+        let reason = if is_ordered {
+            ""
+        } else {
+            ": timeouts and unordered events are told apart by their TYPE and VERSION, and not by their AGGREGATE"
+        };
         let mut seen = std::collections::HashSet::new();
         self.routes.iter().try_for_each(|route| {
             let Route {
@@ -275,8 +283,8 @@ impl Handlers {
                 ..
             } = **route;
             ensure(
-                seen.insert((aggregate_type, event_type, version)),
-                &format!("version {version} of {event_type} has two handlers"),
+                seen.insert((is_ordered.then_some(aggregate_type), event_type, version)),
+                &format!("version {version} of {event_type} has two handlers{reason}"),
             )
         })
     }

@@ -141,7 +141,7 @@ impl Consumer {
     ///
     /// Fails if `config` is invalid, if two handlers are registered for the same event type and
     /// version of one aggregate type, or if a projection does not start at the beginning of the
-    /// stream.
+    /// stream. In an unordered subscription, different aggregate types do not tell two handlers apart.
     pub fn new(
         outbox: Outbox,
         subscription: Subscription,
@@ -149,7 +149,7 @@ impl Consumer {
         config: ConsumerConfig,
     ) -> Result<Self, ConfigError> {
         config.check()?;
-        handlers.check()?;
+        handlers.check(subscription.is_ordered)?;
         let is_complete =
             subscription.projection_tables.is_empty() || subscription.start == Start::Beginning;
         ensure(is_complete, "a projection must start at the beginning")?;

@@ -4,12 +4,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use outbox_core::config::RetentionConfig;
+use outbox_core::consumer::Consumer;
 use outbox_core::internal::Retention;
 use outbox_core::testing::make_timeout_due;
 use outbox_core::timeouts::{Cancellation, Dispatcher, cancel, schedule};
 use outbox_core::{
     CallLimits, DomainEvent, Handler, HandlerError, Handlers, Outbox, Outcome, Received,
-    Transaction, admin,
+    Subscription, Transaction, admin,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -441,4 +442,45 @@ async fn a_timeout_waits_for_a_handler_of_its_version_and_an_unreadable_one_is_a
     assert_eq!(run_release::<Reminder<WithLanguage, 1>>(&inbox).await, 1);
     let reasons = "SELECT reason LIKE '%missing field `language`%' FROM dead_letters";
     await_rows(&inbox.db, reasons, &["t"]).await;
+}
+
+#[derive(Deserialize)]
+struct CartExpired;
+
+impl DomainEvent for CartExpired {
+    const AGGREGATE: &'static str = "cart";
+    const TYPE: &'static str = "Expired";
+}
+
+#[derive(Deserialize)]
+struct ReservationExpired;
+
+impl DomainEvent for ReservationExpired {
+    const AGGREGATE: &'static str = "reservation";
+    const TYPE: &'static str = "Expired";
+}
+
+#[tokio::test]
+async fn only_an_ordered_subscription_may_have_one_type_for_two_aggregate_types() {
+    let inbox = Inbox::new().await;
+    let outbox = Outbox::new(inbox.db.clone());
+    let handlers = || {
+        Handlers::new()
+            .on::<CartExpired>(Remind)
+            .on::<ReservationExpired>(Remind)
+    };
+    let consumer =
+        |subscription| Consumer::new(outbox.clone(), subscription, handlers(), quick(|_| ()));
+
+    let errors = [
+        Dispatcher::new(outbox.clone(), handlers(), quick(|_| ())).err(),
+        consumer(Subscription::unordered("SHOP", ">", "test-service")).err(),
+    ];
+
+    for error in errors {
+        let error = error.expect("the handlers are refused").to_string();
+        assert!(error.contains("Expired has two handlers"), "{error}");
+        assert!(error.contains("AGGREGATE"), "{error}");
+    }
+    consumer(inbox.subscription.clone()).unwrap();
 }
