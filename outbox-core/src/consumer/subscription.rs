@@ -13,6 +13,7 @@ use uuid::Uuid;
 use crate::db::{Timestamp, column};
 use crate::event::{AggregateId, StreamSpec};
 use crate::nats::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
+use crate::nats::wire::UNORDERED_PREFIX;
 use crate::outbox::Error;
 
 /// Which stream a consumer reads, and under which name.
@@ -203,6 +204,8 @@ impl Subscription {
             .bind(column(events, |(_, aggregate, _)| &aggregate.kind))
             .bind(column(events, |(_, aggregate, _)| &aggregate.key))
             .bind(column(events, |(_, _, sequence)| *sequence))
+            .bind(self.is_ordered)
+            .bind(UNORDERED_PREFIX)
             .fetch_all(db)
             .await?)
     }
@@ -251,11 +254,17 @@ impl Subscription {
     }
 }
 
+/// $7 is true for an ordered subscription. An unordered subscription takes events from any source,
+/// and records each as event 1 of an aggregate of its own, whose type is $8 and the event's id.
 const PROGRESS: &str = "
     SELECT CASE
-        WHEN event.sequence <= (
+        WHEN $7 AND event.sequence <= (
             SELECT last_sequence FROM inbox_sequences
             WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, $2, event.type, event.key)
+        ) THEN 'finished'
+        WHEN NOT $7 AND 1 <= (
+            SELECT max(last_sequence) FROM inbox_sequences
+            WHERE (consumer, aggregate_type, aggregate_id) = ($1, $8::text || event.id, event.key)
         ) THEN 'finished'
         WHEN EXISTS (SELECT FROM dead_letters WHERE consumer = $1 AND event_id = event.id) THEN 'dead_letter'
         ELSE 'open'

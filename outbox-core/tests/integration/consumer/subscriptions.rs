@@ -9,7 +9,8 @@ use outbox_core::admin::{self, DryRun, Operator};
 use outbox_core::config::ConsumerConfig;
 use outbox_core::consumer::Consumer;
 use outbox_core::{
-    Handler, HandlerError, Handlers, Outcome, Received, Start, Subscription, Transaction,
+    Envelope, Handler, HandlerError, Handlers, Outcome, Progress, Received, Start, Subscription,
+    Transaction,
 };
 use serde_json::json;
 use sqlx::PgPool;
@@ -20,7 +21,7 @@ use test_support::{Nats, Postgres, await_rows, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::support::{Inbox, lengthen_lock_timeouts};
+use crate::support::{Inbox, lengthen_lock_timeouts, message, with_header};
 
 /// Stores each payload, and rejects an empty one.
 struct RecordText(&'static str);
@@ -300,6 +301,48 @@ async fn missing_history_is_an_incident_only_for_a_subscription_that_needs_it() 
     inbox.await_effects(&["3"]).await;
     await_rows(&inbox.db, incidents, &expected).await;
     running.stop().await;
+}
+
+#[tokio::test]
+async fn an_unordered_subscription_knows_the_progress_of_its_events() {
+    let mut inbox = Inbox::new().await;
+    inbox.subscription = Subscription::unordered("CRM", ">", "test-service");
+    // All four events have one key, so only their ids tell them apart.
+    let key = Uuid::now_v7();
+    let [applied, discarded, dead, unsent] =
+        ["apply", "reject_when_called", "reject_when_called", "apply"]
+            .map(|instruction| message(key, 1, instruction));
+    // A handler gets the id, the aggregate and the sequence as they are read here.
+    let events = [&applied, &discarded, &dead, &unsent].map(|message| {
+        let message = with_header(message.clone(), "Outbox-Unordered", Some("true"));
+        let event = Envelope::read(&message).unwrap();
+        (event.id, event.aggregate, event.sequence)
+    });
+    let consumer = inbox.consumer();
+    consumer.deliver(&[applied, discarded]).await.unwrap();
+    admin::resolve(
+        &Operator::new(inbox.db.clone(), "DATABASE_URL", "test"),
+        admin::InboxTable::DeadLetters,
+        admin::Resolution::Discard,
+        &admin::InboxFilter::default(),
+        DryRun::No,
+        |_, _| {},
+    )
+    .await
+    .unwrap();
+    consumer.deliver(&[dead]).await.unwrap();
+
+    let progress = inbox.subscription.progress_of(&inbox.db, &events).await;
+
+    assert_eq!(
+        progress.unwrap(),
+        [
+            Progress::Finished,
+            Progress::Finished,
+            Progress::DeadLetter,
+            Progress::Open
+        ]
+    );
 }
 
 #[tokio::test]
