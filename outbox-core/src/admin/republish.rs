@@ -37,7 +37,8 @@ pub struct Republished {
 ///   have not expired. If the stream has several replicas, it requeues every event in the
 ///   incident's range.
 /// - For `messages_missed`, it requeues the missed events in their producer's outbox. Both the
-///   consumer and the producer must be among `operator` and `peers`.
+///   consumer and the producer must be among `operator` and `peers`. If a subscription has started
+///   in the middle of the stream, the incident stays open for the operator to resolve.
 ///
 /// After an error, it is safe to run the command again.
 pub async fn republish(
@@ -70,9 +71,9 @@ pub async fn republish(
     };
     let mut requeued = HashSet::new();
     for consumer in &services {
-        let incidents: Vec<(Uuid, String, i64, i64, i64)> =
+        let incidents: Vec<(Uuid, String, i64, i64, i64, bool)> =
             sqlx::query_as(MISSED).fetch_all(&consumer.db).await?;
-        for (id, name, first, last, events) in incidents {
+        for (id, name, first, last, events, starts_midway) in incidents {
             let Some(index) = streams
                 .iter()
                 .position(|stream| stream.as_ref() == Some(&name))
@@ -96,10 +97,20 @@ pub async fn republish(
                 let cause = if is_deleted {
                     "retention has deleted them"
                 } else {
-                    "they were duplicates or erased, or a restore lost them"
+                    "an earlier republish has requeued them, they were duplicates or erased, or a restore lost them"
                 };
                 result.unrepaired.push(format!(
-                    "{name} {first} to {last}: the outbox lacks some of these events; {cause}"
+                    "{name} {first} to {last}: the outbox does not have all events of this range, because {cause}. \
+                     The full audit, without --losses, shows whether the consumer still lacks an event that the outbox has"
+                ));
+            } else if starts_midway {
+                // Only the open incident keeps `recovery::start` from taking a parked event 4 for
+                // the first one of its aggregate. If we resolved the incident before the copy of
+                // event 3 had arrived, the inbox would drop that copy as a duplicate.
+                result.unrepaired.push(format!(
+                    "{name} {first} to {last}: the incident stays open, so that no later event overtakes the republished ones. \
+                     When the producer has published them, and the full audit then lists no event as \"not in the inbox\", \
+                     run `outboxctl incidents resolve messages_missed --yes` on the consumer's database"
                 ));
             } else if dry_run == DryRun::No {
                 sqlx::query(RESOLVE)
@@ -189,8 +200,11 @@ async fn requeue(
     Ok(notify_relays(&producer.db).await?)
 }
 
+/// The last column is true if an ordered subscription of the incident has `Start::Now` or `Start::At`.
 const MISSED: &str = "
-    SELECT incident_id, stream, first_sequence, last_sequence, events FROM data_loss_incidents
+    SELECT incident_id, stream, first_sequence, last_sequence, events,
+           EXISTS (SELECT FROM inbox_subscriptions WHERE consumer = ANY (subscriptions) AND is_ordered AND start_time IS NOT NULL)
+    FROM data_loss_incidents
     WHERE kind = 'messages_missed' AND resolved_at IS NULL";
 
 /// The events in the range of the open `stream_purged` incident of the stream $1.

@@ -8,6 +8,7 @@ use futures::StreamExt;
 use outbox_core::admin::{self, DryRun, Operator};
 use outbox_core::config::ConsumerConfig;
 use outbox_core::consumer::Consumer;
+use outbox_core::internal::{Check, InboxCheck, read_database_epoch};
 use outbox_core::{
     Envelope, Handler, HandlerError, Handlers, Outcome, Progress, Received, Start, Subscription,
     Transaction,
@@ -300,6 +301,52 @@ async fn missing_history_is_an_incident_only_for_a_subscription_that_needs_it() 
     let running = inbox.run(|_| ()).await;
     inbox.await_effects(&["3"]).await;
     await_rows(&inbox.db, incidents, &expected).await;
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn a_later_event_does_not_overtake_the_republished_first_event_of_a_late_start() {
+    let (outbox, stream, inbox) = with_history(Start::Now).await;
+    outbox_core::db::write_source(&outbox.db, &outbox.name)
+        .await
+        .unwrap();
+    let running = inbox.run(|_| ()).await;
+    await_rows(&inbox.db, "SELECT sequence FROM stream_checkpoints", &["2"]).await;
+    running.stop().await;
+    publish(&outbox, 1, 3..=4).await;
+    stream.purge().sequence(4).await.unwrap();
+    let running = inbox.run(|_| ()).await;
+    let open = "SELECT kind FROM data_loss_incidents WHERE resolved_at IS NULL";
+    await_rows(&inbox.db, open, &["messages_missed"]).await;
+    let parked = "SELECT aggregate_sequence FROM parked_events ORDER BY 1";
+    await_rows(&inbox.db, parked, &["4"]).await;
+    let broker = outbox.stream().broker().clone();
+    let operator = Operator::new(inbox.db.clone(), "DATABASE_URL", "test");
+    let producer = Operator::new(outbox.db.clone(), "PEER_DATABASE_URL", "test");
+    let republish = async || {
+        admin::republish(&operator, &[&producer], &broker, DryRun::No)
+            .await
+            .unwrap()
+    };
+
+    let first = republish().await;
+    // The reconciler makes a pass before the relay has published the copy of event 3.
+    let handle = outbox_core::Outbox::new(inbox.db.clone());
+    let mut check = InboxCheck::new(handle, broker.clone(), inbox.consumer());
+    let epoch = read_database_epoch(&inbox.db).await.unwrap();
+    check.run_once(&epoch).await.unwrap();
+    drain(&outbox.relay()).await;
+
+    await_rows(&inbox.db, parked, &["3", "4"]).await;
+    let advice = "outboxctl incidents resolve messages_missed";
+    assert!(first.unrepaired[0].contains(advice), "{first:?}");
+    let second = republish().await;
+    let cause = "an earlier republish";
+    assert!(second.unrepaired[0].contains(cause), "{second:?}");
+    admin::resolve_incidents(&operator, "messages_missed", DryRun::No)
+        .await
+        .unwrap();
+    inbox.await_effects(&["3", "4"]).await;
     running.stop().await;
 }
 
