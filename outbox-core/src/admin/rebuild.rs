@@ -29,6 +29,9 @@ pub struct Rebuild {
     pub events: usize,
     /// True if a handler calls another system. The rebuild repeats that call for each event.
     pub has_external_calls: bool,
+    /// The other subscriptions that project to one of `tables`. The rebuild deletes their rows too,
+    /// and those come back only with a rebuild of their own.
+    pub shared_with: Vec<String>,
 }
 
 #[derive(FromRow)]
@@ -125,10 +128,16 @@ pub async fn rebuild(
         has_external_calls,
         ..
     } = projection;
+    let shared_with = sqlx::query_scalar(SHARED_WITH)
+        .bind(subscription)
+        .bind(&tables)
+        .fetch_all(db)
+        .await?;
     let plan = Rebuild {
         tables,
         events: history.values().map(BTreeSet::len).sum(),
         has_external_calls,
+        shared_with,
     };
     if dry_run == DryRun::No {
         reset(operator, subscription, &plan, first as i64).await?;
@@ -138,6 +147,13 @@ pub async fn rebuild(
 
 const APPLIED: &str = "SELECT source, aggregate_type, aggregate_id, erased_sequence, last_sequence FROM inbox_sequences WHERE consumer = $1";
 const IS_MISSING: &str = "SELECT EXISTS (SELECT FROM data_loss_incidents WHERE kind = 'messages_missed' AND $1 = ANY (subscriptions) AND resolved_at IS NULL)";
+
+/// The subscriptions other than $1 that project to one of the tables $2. `to_regclass` finds that
+/// `totals` and `public.totals` are the same table.
+const SHARED_WITH: &str = "
+    SELECT DISTINCT consumer FROM inbox_subscriptions, unnest(projection_tables) AS theirs, unnest($2::text[]) AS ours
+    WHERE consumer <> $1 AND to_regclass(theirs) = to_regclass(ours)
+    ORDER BY consumer";
 
 async fn read_history(
     broker: &Broker,

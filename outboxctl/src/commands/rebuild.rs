@@ -32,6 +32,12 @@ impl RebuildArgs {
                 "A handler calls another system, and will repeat that call for each event.",
             );
         }
+        for other in &plan.shared_with {
+            output.warning(format!(
+                "The subscription {other} also fills one of these tables, and loses its rows. \
+                 Stop the service, rebuild both subscriptions, and only then start the service."
+            ));
+        }
         Ok(output)
     }
 }

@@ -317,6 +317,28 @@ async fn status_shows_an_unfinished_rebuild_and_an_overdue_timeout() {
 }
 
 #[tokio::test]
+async fn a_rebuild_warns_of_another_subscription_that_fills_the_same_table() {
+    let (outbox, ctl, _) = two_subscriptions().await;
+    let separate = "
+        CREATE TABLE ledger ();
+        CREATE TABLE email ();
+        UPDATE inbox_subscriptions SET projection_tables = ARRAY[consumer]";
+    run(&outbox.db, separate).await;
+    let out = ctl.run(&["rebuild", "ledger"]).await.out;
+    assert!(
+        out.contains("would empty ledger") && !out.contains("email"),
+        "{out}"
+    );
+
+    let shared = "UPDATE inbox_subscriptions SET projection_tables = '{email, public.ledger}' WHERE consumer = 'email'";
+    run(&outbox.db, shared).await;
+    assert_contains(
+        &ctl.run(&["rebuild", "ledger"]).await.out,
+        &["would empty ledger", "The subscription email also fills"],
+    );
+}
+
+#[tokio::test]
 async fn a_retry_shows_its_progress() {
     let (_outbox, ctl, _) = two_subscriptions().await;
 
