@@ -341,6 +341,9 @@ impl Transaction {
     /// Use this method if your table has no version column, if a version can rise without an event,
     /// or if the rows had versions before they had events. For any one aggregate, always use the
     /// same of the two methods.
+    ///
+    /// If you use a savepoint, append only after it has ended. A `ROLLBACK TO` takes back the
+    /// aggregate's counter but not the event, so every later append to that aggregate would fail.
     pub async fn append_next<E: DomainEvent + Serialize>(
         &mut self,
         key: impl ToString,
