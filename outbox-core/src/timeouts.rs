@@ -84,6 +84,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// timeout, the dispatcher is woken early.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 const BATCH_SIZE: i64 = 1_000;
+const WAITING: &str =
+    "timeouts wait for the repair that follows a restart or a restore of the database";
 
 /// Schedules `message` to be handled `delay` from now, by the database's clock.
 ///
@@ -220,6 +222,9 @@ impl Dispatcher {
 
     /// Processes one batch of due timeouts, and returns the number of processed timeouts. Call this
     /// in a test, in place of running a [`Runtime`](crate::Runtime). Fails if the database fails.
+    ///
+    /// After a restart or a restore of the database, this starts no timeout until a runtime has
+    /// tried the repair.
     pub async fn run_once(&self) -> anyhow::Result<usize> {
         self.park_due().await?;
         Ok(self.consumer.deliver_parked().await?)
@@ -232,7 +237,13 @@ impl Dispatcher {
                 let admission = &self.outbox.admission;
                 admission.wait_for(Decision::allows_writes).await;
                 let result = self.park_due().await;
-                self.outbox.health.report(NAME, &result);
+                match &result {
+                    // The wait lasts for good if no process runs the repair, so it must show.
+                    Ok(due) if due.must_wait && !due.is_idle => {
+                        self.outbox.health.report_failure(NAME, WAITING, None);
+                    }
+                    _ => self.outbox.health.report(NAME, &result),
+                }
                 let Ok(DueTimeouts {
                     parked,
                     is_idle,
@@ -390,11 +401,7 @@ impl ErasedHandler for UnlessCancelled {
             let id = envelope.id;
             let called = match with_db_timeout(must_wait.fetch_optional(&self.db)).await? {
                 // `PARK_DUE` has not held this timeout back, because it was parked before the restore.
-                Some(true) => {
-                    return Err(HandlerError::Unavailable(
-                        "the timeout waits for the repair that follows a restart or a restore of the database".into(),
-                    ));
-                }
+                Some(true) => return Err(HandlerError::Unavailable(WAITING.into())),
                 Some(false) => Some(self.inner.call(with_cause(envelope), epochs).await?),
                 None => None,
             };

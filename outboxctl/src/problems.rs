@@ -31,7 +31,7 @@ pub fn problems<'a>(
 ) -> Vec<Problem> {
     let timeouts = status.overdue_timeouts.iter().map(|(event_type, count)| {
         format!(
-            "{} of type {event_type} overdue: check that a running instance has a handler for this type",
+            "{} of type {event_type} overdue: check that a running instance has a handler for this type, and that no repair holds timeouts back",
             counted(*count, "timeout")
         )
     });

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use outbox_core::config::ConsumerConfig;
+use outbox_core::telemetry::Health;
 use outbox_core::testing::{TestInbox, make_timeout_due};
 use outbox_core::timeouts::{self, Dispatcher};
 use outbox_core::{
@@ -14,8 +15,8 @@ use outbox_core::{
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use test_support::await_rows;
-use test_support::things::{TestOutbox, ThingHappened, context, drain, run};
+use test_support::things::{TestOutbox, ThingHappened, WAIT_TIMEOUT, context, drain, run};
+use test_support::{await_rows, eventually};
 
 use super::restore::{await_open_barrier, begin_new_epoch, lose_everything, unresolved};
 use crate::support::Running;
@@ -360,4 +361,32 @@ async fn an_overdue_timeout_makes_no_call_before_the_repairer_has_cancelled_it_a
 #[tokio::test]
 async fn a_timeout_that_was_parked_at_the_backup_waits_for_the_repairer_too() {
     restore_a_cancelled_timeout(true).await;
+}
+
+#[tokio::test]
+async fn a_worker_says_that_its_timeouts_wait_until_the_publishing_process_is_back() {
+    let service = Service::new().await;
+    let db = &service.fixture.db;
+    service.reserve_by_request("abandoned").await;
+    make_timeout_due::<Expired>(db, "abandoned").await.unwrap();
+    begin_new_epoch(&service.fixture).await;
+    let health = Health::default();
+    let outbox = Outbox::new(db.clone()).with_telemetry(health.clone(), Default::default());
+    let broker = service.fixture.stream().broker().clone();
+    let worker = Runtime::new(outbox, broker, RuntimeConfig::default())
+        .with_timeouts(Handlers::new().on::<Expired>(Reservations));
+    let worker = Running::start(worker);
+
+    eventually(WAIT_TIMEOUT, "the health names the wait", async || {
+        let reasons = format!("{:?}", health.reasons());
+        let is_named = reasons.contains("timeouts wait for the repair");
+        is_named.then_some(()).ok_or(reasons)
+    })
+    .await;
+
+    let publisher = service.repair().await;
+    await_rows(db, "SELECT key FROM inbox_timeouts", &[]).await;
+    assert!(!health.is_failing("timeouts"));
+    worker.stop().await;
+    publisher.stop().await;
 }
