@@ -187,7 +187,7 @@ impl Handler<OrderCancelled> for Shipping {
             },
         )
         .await?;
-        // This only saves a call. It fails if the call has started, and `BookLabel` then finds the
+        // This saves two calls. It fails if the booking has started, and `BookLabel` then finds the
         // cancellation.
         timeouts::cancel::<BookLabel>(tx, &event.data.order_id).await?;
         Ok(())

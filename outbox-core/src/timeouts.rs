@@ -11,8 +11,9 @@
 //! or has no handler for it. That is because other processes are not woken by the commit, and find
 //! the timeout only at their next poll.
 //!
-//! After a restart or a restore of the database, no timeout starts until the library has tried to
-//! repair what was lost, because a lost change may have cancelled that timeout.
+//! After a restart or a restore of the database, timeouts wait while the library repairs what was
+//! lost, because a lost change may have cancelled one of them. `docs/limits.md` lists the cases in
+//! which a cancelled timeout runs all the same.
 //!
 //! A timeout never passes through the broker. It waits in the table `inbox_timeouts`, and when it
 //! is due, it becomes a parked event of the subscription `timeouts`. So a handler that fails gets
