@@ -104,7 +104,10 @@ pub fn problems<'a>(
             ..
         } = incident;
         let advice = match &**kind {
-            "messages_missed" | "stream_purged" => "outboxctl republish repairs it",
+            "stream_purged" => "outboxctl republish repairs it",
+            "messages_missed" => {
+                "run outboxctl republish, or if you have, see DataLossDetected in the runbook"
+            }
             _ => "see DataLossDetected in the runbook",
         };
         let count = events(incident.events);
