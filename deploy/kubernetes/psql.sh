@@ -8,8 +8,8 @@
 # it gets here with such a URL.
 set -euf
 
-# Escapes each % that begins no escape.
-url=$(printf %s "$DATABASE_URL" | sed 's/%/%25/g; s/%25\([0-9A-Fa-f]\{2\}\)/%\1/g')
+# Drops tabs and line breaks, as sqlx does, and escapes each % that begins no escape.
+url=$(printf %s "$DATABASE_URL" | tr -d '\t\r\n' | sed 's/%/%25/g; s/%25\([0-9A-Fa-f]\{2\}\)/%\1/g')
 server=${url%%\?*}
 query=${url#"$server"}
 # Escapes each @ and each space before the last @.

@@ -35,7 +35,7 @@ async fn a_password_that_is_not_escaped_logs_in_and_is_never_shown() -> Result<(
     for (url, is_right) in [
         (format!("postgres://{role}:{PASSWORD}@{server}"), true),
         (
-            format!("postgres://{host}?dbname={database}&user={role}&password={PASSWORD}"),
+            format!("postgres://{host}?dbname={database}&user={role}&password=\t{PASSWORD}"),
             true,
         ),
         (format!("postgres://{role}:{PASSWORD}2@{server}"), false),
