@@ -20,13 +20,14 @@ use sqlx::PgPool;
 const PRODUCER_TABLES: &str = "
     CREATE TABLE orders (id text PRIMARY KEY);
     CREATE TABLE outbox (
-        event_id  text    PRIMARY KEY DEFAULT gen_random_uuid(),
-        payload   text    NOT NULL,
-        published boolean NOT NULL DEFAULT false
+        id        bigserial PRIMARY KEY,
+        event_id  text      NOT NULL DEFAULT gen_random_uuid(),
+        payload   text      NOT NULL,
+        published boolean   NOT NULL DEFAULT false
     );
     -- Published events stay in the table, so without this partial index every poll of the relay
     -- would read the whole history. The index holds only the events that still wait.
-    CREATE INDEX outbox_unpublished ON outbox (event_id) WHERE NOT published";
+    CREATE INDEX outbox_unpublished ON outbox (id) WHERE NOT published";
 
 const CONSUMER_TABLES: &str = "
     CREATE TABLE shipments (order_id text NOT NULL);
@@ -47,25 +48,26 @@ async fn place_order(db: &PgPool, id: &str) -> Result<()> {
     Ok(tx.commit().await?)
 }
 
-/// The relay publishes the events that wait in the outbox.
+/// The relay publishes the events that wait in the outbox, oldest first. Without `ORDER BY`, an
+/// order's cancellation could overtake its creation.
 ///
 /// The relay marks an event as published only after the broker has acknowledged the event, because
 /// with the opposite order a crash between the two steps would lose the event. The price is that
 /// such a crash now sends the event twice, so the consumer must expect duplicates.
 async fn relay(db: &PgPool, broker: &jetstream::Context) -> Result<()> {
-    let events: Vec<(String, String)> =
-        sqlx::query_as("SELECT event_id, payload FROM outbox WHERE NOT published")
+    let events: Vec<(i64, String, String)> =
+        sqlx::query_as("SELECT id, event_id, payload FROM outbox WHERE NOT published ORDER BY id")
             .fetch_all(db)
             .await?;
-    for (event_id, payload) in events {
+    for (id, event_id, payload) in events {
         let mut headers = async_nats::HeaderMap::new();
         headers.insert("event-id", event_id.as_str());
         let ack = broker
             .publish_with_headers("orders.OrderCreated", headers, payload.into())
             .await?;
         ack.await?;
-        sqlx::query("UPDATE outbox SET published = true WHERE event_id = $1")
-            .bind(&event_id)
+        sqlx::query("UPDATE outbox SET published = true WHERE id = $1")
+            .bind(id)
             .execute(db)
             .await?;
         println!("published {event_id}");

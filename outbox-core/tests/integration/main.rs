@@ -10,6 +10,7 @@ mod large_tables;
 mod migrations;
 mod outbox;
 mod own_schema;
+mod pattern;
 mod permissions;
 mod readme;
 mod recovery;
