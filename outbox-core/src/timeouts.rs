@@ -58,6 +58,7 @@
 //! }
 //! ```
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -67,7 +68,7 @@ use sqlx::types::Json;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::config::{ConfigError, ConsumerConfig};
+use crate::config::{ConfigError, ConsumerConfig, ensure};
 use crate::consumer::database_epoch::EpochSource;
 use crate::consumer::handlers::{CallResult, ErasedHandler, HandlerFuture};
 use crate::consumer::{Consumer, Handlers, Subscription};
@@ -191,7 +192,8 @@ pub struct Dispatcher {
 
 impl Dispatcher {
     /// Creates a dispatcher that passes due timeouts to `handlers`. Fails if the settings are
-    /// invalid, or if two handlers have the same `TYPE` and `VERSION`.
+    /// invalid, or if two handlers have the same `TYPE`, unless they are for different versions of
+    /// one timeout, with the same `AGGREGATE`.
     ///
     /// Call this function inside a Tokio runtime, because it spawns tasks.
     pub fn new(
@@ -199,6 +201,7 @@ impl Dispatcher {
         handlers: Handlers,
         config: ConsumerConfig,
     ) -> Result<Self, ConfigError> {
+        ensure_distinct_types(&handlers)?;
         let handler_keys = handlers.keys();
         let handlers = handlers.wrap(|inner, is_external| {
             Box::new(UnlessCancelled {
@@ -293,6 +296,26 @@ impl Dispatcher {
         })
         .await
     }
+}
+
+/// Fails if two aggregate types share a `TYPE`, whatever their versions. [`schedule`] and [`cancel`]
+/// find a timeout by its type and key alone, so the `Expired` of reservation 42 would replace the
+/// `Expired` of cart 42.
+fn ensure_distinct_types(handlers: &Handlers) -> Result<(), ConfigError> {
+    let mut aggregate_types = HashMap::new();
+    for view in handlers.views() {
+        let event_type = view.event_type;
+        let second = view.aggregate_type;
+        let first = *aggregate_types.entry(event_type).or_insert(second);
+        ensure(
+            first == second,
+            &format!(
+                "the timeouts of {first} and of {second} both have the TYPE {event_type}, so one \
+                 would replace the other: give each its own TYPE"
+            ),
+        )?;
+    }
+    Ok(())
 }
 
 /// Returns the poll interval and the idle interval. A test that makes a timeout due cannot wake

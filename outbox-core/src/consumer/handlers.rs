@@ -265,14 +265,14 @@ impl Handlers {
         self.routes.iter().any(|route| route.is_external)
     }
 
-    /// Fails if [`find`](Self::find) could not choose between two handlers. A timeout or an event of
-    /// an unordered subscription has an aggregate type of its own, which matches no handler. So of
-    /// two handlers for a cart's `Expired` and a reservation's `Expired`, the last would get both.
+    /// Fails if [`find`](Self::find) could not choose between two handlers. An event of an unordered
+    /// subscription has an aggregate type of its own, which matches no handler. So of two handlers
+    /// for a cart's `Expired` and a reservation's `Expired`, the last would get both.
     pub(super) fn check(&self, is_ordered: bool) -> Result<(), ConfigError> {
         let reason = if is_ordered {
             ""
         } else {
-            ": timeouts and unordered events are told apart by their TYPE and VERSION, and not by their AGGREGATE"
+            ": in an unordered subscription, a different AGGREGATE does not tell two handlers apart"
         };
         let mut seen = std::collections::HashSet::new();
         self.routes.iter().try_for_each(|route| {

@@ -453,34 +453,51 @@ impl DomainEvent for CartExpired {
 }
 
 #[derive(Deserialize)]
-struct ReservationExpired;
+struct ReservationExpired<const VERSION: u32>;
 
-impl DomainEvent for ReservationExpired {
+impl<const VERSION: u32> DomainEvent for ReservationExpired<VERSION> {
     const AGGREGATE: &'static str = "reservation";
     const TYPE: &'static str = "Expired";
+    const VERSION: u32 = VERSION;
+}
+
+fn cart_and_reservation<const VERSION: u32>() -> Handlers {
+    Handlers::new()
+        .on::<CartExpired>(Remind)
+        .on::<ReservationExpired<VERSION>>(Remind)
 }
 
 #[tokio::test]
-async fn only_an_ordered_subscription_may_have_one_type_for_two_aggregate_types() {
+async fn two_timeouts_may_share_a_type_only_as_versions_of_one_timeout() {
     let inbox = Inbox::new().await;
     let outbox = Outbox::new(inbox.db.clone());
-    let handlers = || {
-        Handlers::new()
-            .on::<CartExpired>(Remind)
-            .on::<ReservationExpired>(Remind)
-    };
-    let consumer =
-        |subscription| Consumer::new(outbox.clone(), subscription, handlers(), quick(|_| ()));
+    let dispatcher = |handlers| Dispatcher::new(outbox.clone(), handlers, quick(|_| ()));
 
-    let errors = [
-        Dispatcher::new(outbox.clone(), handlers(), quick(|_| ())).err(),
-        consumer(Subscription::unordered("SHOP", ">", "test-service")).err(),
-    ];
-
-    for error in errors {
-        let error = error.expect("the handlers are refused").to_string();
-        assert!(error.contains("Expired has two handlers"), "{error}");
-        assert!(error.contains("AGGREGATE"), "{error}");
+    for handlers in [cart_and_reservation::<1>(), cart_and_reservation::<2>()] {
+        let error = dispatcher(handlers).unwrap_err().to_string();
+        assert!(error.contains("of cart and of reservation"), "{error}");
+        assert!(error.contains("give each its own TYPE"), "{error}");
     }
-    consumer(inbox.subscription.clone()).unwrap();
+    let versions = Handlers::new()
+        .on::<ReservationExpired<1>>(Remind)
+        .on::<ReservationExpired<2>>(Remind);
+    dispatcher(versions).unwrap();
+}
+
+#[tokio::test]
+async fn only_an_ordered_subscription_may_have_one_type_and_version_for_two_aggregate_types() {
+    let inbox = Inbox::new().await;
+    let outbox = Outbox::new(inbox.db.clone());
+    let consumer = |subscription, handlers| {
+        Consumer::new(outbox.clone(), subscription, handlers, quick(|_| ()))
+    };
+    let unordered = || Subscription::unordered("SHOP", ">", "test-service");
+
+    let error = consumer(unordered(), cart_and_reservation::<1>()).unwrap_err();
+
+    let error = error.to_string();
+    assert!(error.contains("Expired has two handlers"), "{error}");
+    assert!(error.contains("AGGREGATE"), "{error}");
+    consumer(unordered(), cart_and_reservation::<2>()).unwrap();
+    consumer(inbox.subscription.clone(), cart_and_reservation::<1>()).unwrap();
 }
