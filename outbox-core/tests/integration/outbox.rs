@@ -11,6 +11,29 @@ use test_support::{Proxy, eventually};
 use uuid::Uuid;
 
 #[tokio::test]
+async fn a_computed_float_arrives_as_the_same_number() {
+    let outbox = TestOutbox::new().await;
+    let prices: Vec<f64> = (1..=1_000)
+        .map(|cents| f64::from(cents) / 100.0 * 1.19)
+        .collect();
+    let event = ThingHappened(json!({"prices": prices, "unknown": Some(f64::NAN)}));
+    let mut tx = outbox.db.begin().await.unwrap();
+    append(&mut tx, 42, 1, &event, &context()).await.unwrap();
+    tx.commit().await.unwrap();
+
+    drain(&outbox.relay()).await;
+
+    #[derive(serde::Deserialize)]
+    struct View {
+        prices: Vec<f64>,
+        unknown: Option<f64>,
+    }
+    let view: View = outbox.published().await[0].payload(1).unwrap();
+    assert_eq!(view.prices, prices);
+    assert_eq!(view.unknown, None);
+}
+
+#[tokio::test]
 async fn an_event_is_sent_if_its_transaction_commits_and_not_otherwise() {
     let outbox = TestOutbox::new().await;
     let [committed, rolled_back] = [(); 2].map(|()| Uuid::now_v7());
