@@ -25,6 +25,18 @@ async fn is_ready(stack: &Stack) -> bool {
     response.is_ok_and(|response| response.status().is_success())
 }
 
+/// Restarts the service, which must exit with 1 without having been ready.
+async fn log_of_failed_start(stack: &Stack) -> String {
+    restart(stack).await;
+    let status = eventually(WAIT_TIMEOUT, "the service exits", async || {
+        assert!(!is_ready(stack).await);
+        stack.service.exit_status().await.unwrap().ok_or("it runs")
+    })
+    .await;
+    assert_eq!(status.code(), Some(1));
+    stack.service.log()
+}
+
 #[tokio::test]
 async fn the_start_ends_only_for_what_shows_the_role_all_tenants() {
     let stack = start().await;
@@ -34,7 +46,9 @@ async fn the_start_ends_only_for_what_shows_the_role_all_tenants() {
         CREATE SCHEMA closed;
         CREATE TABLE closed.copy AS TABLE shipments;
         CREATE VIEW safe_view WITH (security_invoker = on) AS SELECT id FROM shipments;
-        GRANT SELECT ON closed.copy, safe_view TO pg_database_owner";
+        CREATE TABLE carriers (name text PRIMARY KEY);
+        ALTER TABLE shipments ADD carrier text REFERENCES carriers;
+        GRANT SELECT ON closed.copy, safe_view, carriers TO pg_database_owner";
     run(&stack.db, harmless).await;
     restart(&stack).await;
     stack.service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
@@ -47,22 +61,21 @@ async fn the_start_ends_only_for_what_shows_the_role_all_tenants() {
         GRANT UPDATE ON writable_view TO pg_database_owner;
         CREATE SCHEMA archive AUTHORIZATION pg_database_owner;
         CREATE TABLE archive.shipments (tenant text);
+        CREATE TABLE parcels (id int PRIMARY KEY, shipment_id uuid REFERENCES shipments);
+        CREATE TABLE parcel_items (parcel_id int REFERENCES parcels);
+        GRANT SELECT ON parcels, parcel_items TO pg_database_owner;
         GRANT SELECT ON plain_view, outer_view, stored_view, archive.shipments TO pg_database_owner";
     run(&stack.db, harmful).await;
-    restart(&stack).await;
-    let status = eventually(WAIT_TIMEOUT, "the service exits", async || {
-        stack.service.exit_status().await.unwrap().ok_or("it runs")
-    })
-    .await;
+    let log = log_of_failed_start(&stack).await;
 
-    assert_eq!(status.code(), Some(1));
-    let log = stack.service.log();
     let (_, reason) = log.split_once("does not apply to ").expect(&log);
     let mut names: Vec<&str> = reason.split(':').next().unwrap().split(", ").collect();
     names.sort_unstable();
     let expected = [
         "archive.shipments",
         "outer_view",
+        "parcel_items",
+        "parcels",
         "plain_view",
         "stored_view",
         "writable_view",
@@ -71,20 +84,32 @@ async fn the_start_ends_only_for_what_shows_the_role_all_tenants() {
 }
 
 #[tokio::test]
-async fn an_instance_is_unready_until_the_guard_has_passed() {
+async fn the_start_ends_if_the_query_of_the_guard_fails() {
     let stack = start().await;
     // This fails the guard's query, as an outage does, but none of the steps before it.
     run(&stack.db, "REVOKE SELECT ON pg_rewrite FROM PUBLIC").await;
-    restart(&stack).await;
-    eventually(WAIT_TIMEOUT, "the guard tries again", async || {
-        assert!(!is_ready(&stack).await);
-        let tries = stack.service.log().matches("the guard waits").count();
-        (tries >= 3).then_some(()).ok_or(tries)
-    })
-    .await;
 
-    run(&stack.db, "GRANT SELECT ON pg_rewrite TO PUBLIC").await;
-    stack.service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+    let log = log_of_failed_start(&stack).await;
+
+    assert!(log.contains("the guard cannot check the policies"), "{log}");
+}
+
+#[tokio::test]
+async fn an_instance_is_unready_while_the_query_of_the_guard_hangs_and_then_exits() {
+    let stack = start().await;
+    // The role's search path now finds this view in the place of the catalog.
+    let slow_catalog = "
+        CREATE VIEW public.pg_rewrite AS
+            SELECT oid, ev_class, rulename FROM pg_catalog.pg_rewrite, pg_sleep(600);
+        GRANT SELECT ON public.pg_rewrite TO PUBLIC;
+        DO $$ BEGIN
+            EXECUTE format('ALTER DATABASE %I SET search_path = public, pg_catalog', current_database());
+        END $$";
+    run(&stack.db, slow_catalog).await;
+
+    let log = log_of_failed_start(&stack).await;
+
+    assert!(log.contains("the guard cannot check the policies"), "{log}");
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use service_kit::Service;
 use service_kit::http::{Caller, Problem, is_visible_ascii};
 use sqlx::{PgConnection, PgPool};
 use tokio::runtime::Handle;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use uuid::{Builder, Uuid, Version};
 
 /// No token can name this tenant, because `is_name` refuses the space.
@@ -103,37 +103,38 @@ pub fn with_guard(service: Service) -> Service {
     service.with_task("tenants", |state, shutdown| {
         // This closure runs after the migrations, and the service gets ready when it has returned.
         // So we block here, because a check in the task itself would come too late.
-        let check = || Handle::current().block_on(unprotected_relations(&state.db));
-        if let Some(names) = tokio::task::block_in_place(check) {
-            eprintln!(
+        let check = timeout(Duration::from_secs(10), unprotected_relations(&state.db));
+        match tokio::task::block_in_place(|| Handle::current().block_on(check)) {
+            Ok(Ok(None)) => return shutdown.cancelled_owned(),
+            Ok(Ok(Some(names))) => eprintln!(
                 "row-level security does not apply to {names}: a table needs ENABLE and FORCE, a \
                  view needs security_invoker, and the role must not be a superuser or have BYPASSRLS"
-            );
-            std::process::exit(1);
+            ),
+            // While we block, the process does not react to SIGTERM, so we do not try again.
+            Ok(Err(error)) => eprintln!("the guard cannot check the policies: {error}"),
+            Err(_) => eprintln!("the guard cannot check the policies: the query has timed out"),
         }
-        shutdown.cancelled_owned()
+        std::process::exit(1)
     })
 }
 
-/// Looks at each table with a column `tenant`, and at each view that is built on such a table.
-async fn unprotected_relations(db: &PgPool) -> Option<String> {
-    loop {
-        let query = sqlx::query_scalar!(
-            "WITH RECURSIVE with_tenants (oid) AS (
-                 SELECT attrelid FROM pg_attribute WHERE attname = 'tenant'
-                 UNION SELECT ev_class FROM with_tenants JOIN pg_depend ON refobjid = with_tenants.oid
-                       JOIN pg_rewrite ON pg_rewrite.oid = objid AND rulename = '_RETURN')
-             SELECT string_agg(oid::regclass::text, ', ') FROM with_tenants JOIN pg_class USING (oid)
-             WHERE relkind IN ('r', 'p', 'v', 'm') AND NOT relispartition AND NOT row_security_active(oid)
-               AND has_schema_privilege(relnamespace, 'USAGE')
-               AND (has_any_column_privilege(oid, 'SELECT, INSERT, UPDATE') OR has_table_privilege(oid, 'DELETE'))
-               AND (SELECT option_value::bool FROM pg_options_to_table(reloptions)
-                    WHERE option_name = 'security_invoker') IS NOT TRUE"
-        );
-        match timeout(Duration::from_secs(10), query.fetch_one(db)).await {
-            Ok(Ok(names)) => return names,
-            failure => tracing::warn!(?failure, "the guard waits for the database"),
-        }
-        sleep(Duration::from_secs(1)).await;
-    }
+/// Looks at each table with a column `tenant`, and at each table or view that depends on such a
+/// table, through a chain of foreign keys and views.
+async fn unprotected_relations(db: &PgPool) -> sqlx::Result<Option<String>> {
+    let query = sqlx::query_scalar!(
+        "WITH RECURSIVE links (child, parent) AS (
+             SELECT conrelid, confrelid FROM pg_constraint WHERE contype = 'f'
+             UNION SELECT ev_class, refobjid FROM pg_rewrite JOIN pg_depend ON objid = pg_rewrite.oid
+                   WHERE rulename = '_RETURN'
+         ), with_tenants (oid) AS (
+             SELECT attrelid FROM pg_attribute WHERE attname = 'tenant'
+             UNION SELECT child FROM with_tenants JOIN links ON parent = with_tenants.oid)
+         SELECT string_agg(oid::regclass::text, ', ') FROM with_tenants JOIN pg_class USING (oid)
+         WHERE relkind IN ('r', 'p', 'v', 'm') AND NOT relispartition AND NOT row_security_active(oid)
+           AND has_schema_privilege(relnamespace, 'USAGE')
+           AND (has_any_column_privilege(oid, 'SELECT, INSERT, UPDATE') OR has_table_privilege(oid, 'DELETE'))
+           AND (SELECT option_value::bool FROM pg_options_to_table(reloptions)
+                WHERE option_name = 'security_invoker') IS NOT TRUE"
+    );
+    query.fetch_one(db).await
 }
