@@ -1,12 +1,12 @@
 //! Host resources for servers: folders, ports and the user account.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::ops::Range;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -111,18 +111,43 @@ pub(crate) fn server_can_enter(folder: &Path) -> bool {
         .is_ok_and(|status| status.success())
 }
 
-/// A port of 127.0.0.1 that nothing listens on, and that is not handed out twice.
+/// A port of 127.0.0.1 that nothing listens on, and that is not handed out twice, not even by
+/// another process that runs at the same time.
+///
+/// # Panics
+///
+/// If the running processes have together used up all 17,000 ports.
 pub fn free_port() -> u16 {
-    // Below the ephemeral range, where an outgoing connection could take the port first.
-    const PORTS: std::ops::Range<u16> = 15_000..32_000;
-    static NEXT: LazyLock<AtomicU16> = LazyLock::new(|| AtomicU16::new(fastrand::u16(..)));
+    static BLOCK: Mutex<Range<u16>> = Mutex::new(0..0);
+    let mut block = BLOCK.lock().expect("a block of ports was left");
     loop {
-        let next = NEXT.fetch_add(1, Ordering::Relaxed);
-        let port = PORTS.start + next % (PORTS.end - PORTS.start);
-        if is_free(port) {
-            return port;
+        match block.find(|&port| is_free(port)) {
+            Some(port) => return port,
+            None => *block = claim_block(),
         }
     }
+}
+
+/// Claims 100 ports until this process ends.
+///
+/// A port looks free until its server has started, so two processes could otherwise choose the
+/// same port. The claim is a UDP socket on the block's first port, which only one process can
+/// hold, and which is not in the way of a TCP server.
+fn claim_block() -> Range<u16> {
+    // Below the ephemeral range, where an outgoing connection could take the port first.
+    const PORTS: Range<u16> = 15_000..32_000;
+    const BLOCK_SIZE: u16 = 100;
+    let mut starts: Vec<u16> = PORTS.step_by(BLOCK_SIZE.into()).collect();
+    // Otherwise each process would take the block of the one that has just ended, whose servers
+    // may still be shutting down.
+    fastrand::shuffle(&mut starts);
+    for start in starts {
+        if let Ok(claim) = UdpSocket::bind((Ipv4Addr::LOCALHOST, start)) {
+            std::mem::forget(claim);
+            return start..start + BLOCK_SIZE;
+        }
+    }
+    panic!("no block of ports is left in {PORTS:?}");
 }
 
 /// Whether a program could listen on this port of 127.0.0.1, without taking it from another program.

@@ -1,5 +1,7 @@
-//! The test servers keep their data when restarted, and leave nothing behind when the process ends.
+//! The test servers get ports of their own, keep their data when restarted, and leave nothing behind
+//! when the process ends.
 
+use std::collections::HashSet;
 use std::env;
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
@@ -9,7 +11,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use sqlx::{Connection, PgConnection};
-use test_support::{Nats, Postgres, eventually};
+use test_support::{Nats, Postgres, eventually, free_port};
 
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -60,10 +62,17 @@ async fn servers_and_folders_end_with_the_process_that_started_them() -> anyhow:
     if let Ok(end) = env::var(END) {
         return hold_servers(&end).await;
     }
-    let processes = ["SIGKILL", "SIGINT", "SIGTERM", "panic", "return"]
-        .map(|end| (end, start_process_with_servers(end)));
+    let processes = ["SIGKILL", "SIGINT", "SIGTERM", "panic", "return"].map(|end| {
+        let test = "servers_and_folders_end_with_the_process_that_started_them";
+        (end, start_child(test, end))
+    });
     for (end, mut process) in processes {
         let resources = read_resources(&mut process);
+        assert_eq!(
+            resources.len(),
+            6,
+            "the process has three servers, each with a folder or container and an address"
+        );
         for resource in &resources {
             assert!(
                 resource_exists(resource),
@@ -96,37 +105,54 @@ async fn servers_and_folders_end_with_the_process_that_started_them() -> anyhow:
     Ok(())
 }
 
-/// Starts this test program again, as a process that holds servers.
-fn start_process_with_servers(end: &str) -> Child {
+#[test]
+fn processes_that_run_at_the_same_time_get_different_ports() -> anyhow::Result<()> {
+    const PROCESSES: usize = 10;
+    const PORTS: usize = 500;
+    if env::var(END).is_ok() {
+        for _ in 0..PORTS {
+            println!("trace {}", free_port());
+        }
+        return wait_for_parent();
+    }
+    let test = "processes_that_run_at_the_same_time_get_different_ports";
+    let mut processes = [(); PROCESSES].map(|()| start_child(test, "return"));
+
+    let ports: HashSet<String> = processes.iter_mut().flat_map(read_resources).collect();
+
+    for mut process in processes {
+        process.wait()?;
+    }
+    assert_eq!(ports.len(), PROCESSES * PORTS);
+    Ok(())
+}
+
+/// Starts this test program again, to run only `test`. The child shares our stderr, so that the
+/// log shows why it has failed.
+fn start_child(test: &str, end: &str) -> Child {
     Command::new(env::current_exe().expect("this program has a path"))
-        .args([
-            "--ignored",
-            "--exact",
-            "servers_and_folders_end_with_the_process_that_started_them",
-            "--nocapture",
-        ])
+        .args(["--include-ignored", "--exact", test, "--nocapture"])
         .env(END, end)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
-        .stderr(Stdio::null())
         .spawn()
         .expect("this program can be started again")
 }
 
 fn read_resources(process: &mut Child) -> Vec<String> {
-    let lines = BufReader::new(process.stdout.take().expect("its output is piped"))
+    BufReader::new(process.stdout.as_mut().expect("its output is piped"))
         .lines()
-        .map_while(Result::ok);
-    let resources: Vec<String> = lines
+        .map_while(Result::ok)
         .take_while(|line| line != "ready")
-        .filter_map(|line| Some(line.strip_prefix("trace ")?.to_owned()))
-        .collect();
-    assert_eq!(
-        resources.len(),
-        6,
-        "the process has three servers, each with a folder or container and an address"
-    );
-    resources
+        .filter_map(|line| Some(line.split_once("trace ")?.1.to_owned()))
+        .collect()
+}
+
+/// Ends the list of resources, and holds them until the parent closes our stdin.
+fn wait_for_parent() -> anyhow::Result<()> {
+    println!("ready");
+    std::io::stdin().read_line(&mut String::new())?;
+    Ok(())
 }
 
 async fn hold_servers(end: &str) -> anyhow::Result<()> {
@@ -148,9 +174,8 @@ async fn hold_servers(end: &str) -> anyhow::Result<()> {
             .expect("a URL has an address");
         println!("trace {address}");
     }
-    println!("ready");
-    std::io::stdin().read_line(&mut String::new())?;
-    assert_ne!(end, "panic", "as a test that fails");
+    wait_for_parent()?;
+    assert_ne!(end, "panic", "this child panics on purpose");
     Ok(())
 }
 
