@@ -26,13 +26,21 @@ async fn crates(selection: &str) -> BTreeSet<String> {
 #[tokio::test]
 #[ignore = "checks build time, not behaviour"]
 async fn no_dependency_compiles_twice_for_cargo_dev_or_the_tests() {
-    let dev = crates("--package=demo --edges=no-dev").await;
-    let programs = crates("--workspace --edges=no-dev").await;
-    let tests = crates("--workspace").await;
-    let rebuilt = dev.difference(&programs).chain(programs.difference(&tests));
     let root = workspace().display().to_string();
-    let rebuilt: Vec<_> = rebuilt.filter(|line| !line.contains(&root)).collect();
-    assert!(rebuilt.is_empty(), "{rebuilt:#?}");
+    for platform in [
+        "aarch64-apple-darwin",
+        "aarch64-unknown-linux-gnu",
+        "x86_64-apple-darwin",
+        "x86_64-unknown-linux-gnu",
+    ] {
+        let crates = async |selection| crates(&format!("{selection} --target={platform}")).await;
+        let dev = crates("--package=demo --edges=no-dev").await;
+        let programs = crates("--workspace --edges=no-dev").await;
+        let tests = crates("--workspace").await;
+        let rebuilt = dev.difference(&programs).chain(programs.difference(&tests));
+        let rebuilt: Vec<_> = rebuilt.filter(|line| !line.contains(&root)).collect();
+        assert!(rebuilt.is_empty(), "on {platform}: {rebuilt:#?}");
+    }
 }
 
 #[tokio::test]
