@@ -2,9 +2,16 @@
 //! read the rest of the service without this file.
 //!
 //! [`ChargeHandler`] needs one commit for each intent, and one statement for each payment. Under
-//! load, [`Batched`] writes the same rows for many orders at once. In two measurements with the default
-//! settings, that gained 11 % and 18 % more orders a second. With order-service's `GROUP_COMMIT=on`,
-//! it gained 26 %.
+//! load, [`Batched`] writes the same rows for many orders at once. We measured these orders a second,
+//! from placed to paid, on two cores and with 32 clients:
+//!
+//! | Gateway | With this file | Without |
+//! |---|---|---|
+//! | the sandbox | 773 | 624 |
+//! | the sandbox, with order-service's `GROUP_COMMIT=on` | 1,546 | 1,217 |
+//! | one that takes 300 ms, with the default `GATEWAY_CONCURRENCY` | 92 | 92 |
+//!
+//! So the file gains about a quarter, but if your gateway is the limit, you can delete it.
 //!
 //! An event that comes alone still takes the plain statements, `charge_intent::insert` and
 //! `store::insert`, which also explain each clause. If you change one of those, change its copy here
@@ -12,7 +19,7 @@
 //!
 //! To remove the optimisation, delete this file and the lines of `lib.rs` that name it. Then run
 //! `cargo dev sqlx`, which removes the two statements from `.sqlx`. If you keep our pages, also
-//! remove the file's name from docs/deploy.md, docs/events.md, docs/stability.md and
+//! remove the file's name from docs/events.md, docs/stability.md, docs/tenants.md and
 //! docs/walkthrough.md, because a test checks them.
 //!
 //! `Batcher` is an internal of outbox-core, which any release may change. So if you copy this file,
