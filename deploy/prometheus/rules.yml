@@ -178,7 +178,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.service }}: acknowledged data was lost ({{ $labels.kind }})"
-          runbook_url: docs/runbook.md#datalossdetected
+          runbook_url: docs/runbook.md#{{ $labels.kind }}
 
       # The audits are CronJobs, so these rules need kube-state-metrics. Without it, they have no series and stay silent.
       # A CronJob that has never succeeded counts from its creation, so that a fresh install has time for its first run.

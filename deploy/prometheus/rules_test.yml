@@ -407,7 +407,7 @@ tests:
           - exp_labels: { service: a, kind: stream_truncated, severity: critical }
             exp_annotations:
               summary: "a: acknowledged data was lost (stream_truncated)"
-              runbook_url: docs/runbook.md#datalossdetected
+              runbook_url: docs/runbook.md#stream_truncated
       - { alertname: DataLossDetected, eval_time: 3m, exp_alerts: [] }
 
   - name: a process that waits because of a second database fires

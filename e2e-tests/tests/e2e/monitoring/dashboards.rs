@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use e2e_tests::{program, workspace};
 use futures::future::join_all;
+use outbox_core::admin::IncidentKind;
 use service_kit::telemetry::metrics::{Kind, Metric};
+use strum::VariantNames;
 use test_support::{Prometheus, promtool};
 use tokio::process::Command;
 
@@ -148,7 +150,11 @@ fn every_alert_has_a_severity_a_summary_and_a_runbook_section() {
     let runbook = read("docs/runbook.md");
     for alert in rules.split("- alert: ").skip(1) {
         let name = alert.lines().next().unwrap();
-        let link = format!("runbook_url: docs/runbook.md#{}\n", name.to_lowercase());
+        let heading = match name {
+            "DataLossDetected" => "{{ $labels.kind }}".to_owned(),
+            _ => name.to_lowercase(),
+        };
+        let link = format!("runbook_url: docs/runbook.md#{heading}\n");
         assert!(alert.contains(&link), "{name} has no {link}");
         assert!(
             alert.contains("severity: critical") || alert.contains("severity: warning"),
@@ -169,6 +175,20 @@ fn every_alert_has_a_severity_a_summary_and_a_runbook_section() {
         sections.insert(name.to_owned());
     }
     assert_eq!(sections, alerts());
+}
+
+/// DataLossDetected and `outboxctl status` make their links from the incident's kind.
+#[test]
+fn every_kind_of_incident_has_a_heading_in_the_runbook() {
+    let runbook = read("docs/runbook.md");
+    let (_, rest) = runbook.split_once("\n## DataLossDetected\n").unwrap();
+    let headings: BTreeSet<&str> = rest
+        .lines()
+        .take_while(|line| !line.starts_with("## "))
+        .filter_map(|line| line.strip_prefix("### "))
+        .collect();
+    let kinds: BTreeSet<&str> = IncidentKind::VARIANTS.iter().copied().collect();
+    assert_eq!(headings, kinds);
 }
 
 #[test]
