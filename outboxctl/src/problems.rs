@@ -104,16 +104,14 @@ pub fn problems<'a>(
             ..
         } = incident;
         let advice = match &**kind {
-            "stream_purged" => "outboxctl republish repairs it",
-            "messages_missed" => {
-                "run outboxctl republish, or if you have, see DataLossDetected in the runbook"
-            }
-            _ => "see DataLossDetected in the runbook",
+            "stream_purged" => "outboxctl republish repairs it, but first see",
+            "messages_missed" => "run outboxctl republish, or if you have, see",
+            _ => "see",
         };
         let count = events(incident.events);
         add(
             format!(
-                "{kind}: {count} of {stream}, sequences {first_sequence} to {last_sequence}; {advice}"
+                "{kind}: {count} of {stream}, sequences {first_sequence} to {last_sequence}; {advice} docs/runbook.md#{kind}"
             ),
             format!("#incidents-{service}"),
         );

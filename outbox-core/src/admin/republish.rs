@@ -102,7 +102,7 @@ pub async fn republish(
                 result.unrepaired.push(format!(
                     "{name} {first} to {last}: the outbox does not have all events of this range, because {cause}. \
                      The full audit, without --losses, shows whether the consumer still lacks an event that the outbox has. \
-                     The incident stays open until you resolve it, as DataLossDetected in the runbook describes"
+                     The incident stays open until you resolve it, as docs/runbook.md#messages_missed describes"
                 ));
             } else if starts_midway {
                 // Only the open incident keeps `recovery::start` from taking a parked event 4 for

@@ -52,9 +52,9 @@ impl IncidentsCommand {
         );
         if !report.lost_changes.is_empty() {
             output.warning(
-                "Resolving an incident does not repair any data. If the service's log shows that a repairer fails, \
-                 release a corrected repairer, which resolves the incident by itself. Otherwise make these changes \
-                 by hand first: see the runbook.",
+                "Resolving an incident does not repair any data. If a handler or a repairer fails, remove the cause, \
+                 and the incident resolves itself. Otherwise make these changes by hand first: \
+                 see docs/runbook.md#outbox_rolled_back",
             );
         }
         Ok(output)

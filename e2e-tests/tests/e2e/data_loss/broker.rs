@@ -131,7 +131,7 @@ async fn a_purge_is_a_problem_until_an_operator_decides() {
         .await;
     let status = ctl.run(&["status"]).await;
     assert!(
-        status.out.contains("resolved") && !status.out.contains("DataLossDetected"),
+        status.out.contains("resolved") && !status.out.contains("docs/runbook.md"),
         "{status:?}"
     );
     ctl.json(&["audit"]).await;
