@@ -241,37 +241,23 @@ spec:
         # gets no requests, so it counts no failed ones. Only this alert lasts as long as such an outage.
         #
         # Without last_over_time, a failed scrape or a restart would end the alert. The second condition leaves a service
-        # that is scaled to zero to ServiceAbsent, although its instances were unready while they stopped. The last
-        # condition is for instances that do not have the gauge, because their library is older than 0.4.5. They serve on
-        # during a halted rollout.
+        # that is scaled to zero to ServiceAbsent, although its instances were unready while they stopped.
         - alert: ServiceUnready
           expr: |
             group by (namespace, service) (last_over_time(process_ready[5m]) == 0)
             and on (namespace, service) up{job=~".+-service"}
             unless on (namespace, service) process_ready == 1
-            unless on (namespace, service) (up{job=~".+-service"} == 1 unless on (namespace, job, instance) process_ready)
           for: 2m
           labels: { severity: critical }
           annotations:
             summary: "{{ $labels.service }} has no ready instance"
             runbook_url: docs/runbook.md#serviceunready
 
-        # In these two rules, the line with `or` is for instances that do not have http_responses_total, because their
-        # library is older than 0.4.6. The histogram alone would miss the first failures of each route and status, because
-        # such a series does not start at zero.
         - record: service:http_server_errors:rate5m
-          expr: |
-            sum by (namespace, service) (
-              sum by (namespace, service, job, instance) (rate(http_responses_total{outcome="server_error"}[5m])) > 0
-              or sum by (namespace, service, job, instance) (rate(http_request_duration_seconds_count{status=~"5.."}[5m]))
-            )
+          expr: sum by (namespace, service) (rate(http_responses_total{outcome="server_error"}[5m]))
 
         - record: service:http_responses:rate5m
-          expr: |
-            sum by (namespace, service) (
-              sum by (namespace, service, job, instance) (rate(http_responses_total[5m])) > 0
-              or sum by (namespace, service, job, instance) (rate(http_request_duration_seconds_count[5m]))
-            )
+          expr: sum by (namespace, service) (rate(http_responses_total[5m]))
 
         # One failure among 10,000 requests should wake nobody. With fewer than 100 requests in five minutes, one failure
         # is enough.

@@ -488,8 +488,6 @@ tests:
       - { series: 'process_ready{service="halted", job="a-service", instance="old"}', values: 1x10 }
       - { series: 'process_ready{service="halted", job="a-service", instance="new"}', values: 0x10 }
       - { series: 'up{service="halted", job="a-service", instance="new"}', values: 1x10 }
-      - { series: 'up{service="upgrade", job="a-service", instance="without-the-gauge"}', values: 1x10 }
-      - { series: 'process_ready{service="upgrade", job="a-service", instance="new"}', values: 0x10 }
       - { series: 'process_ready{service="failover", job="a-service", instance="1"}', values: 1 0 0 1x7 }
       - { series: 'up{service="failover", job="a-service", instance="1"}', values: 1x10 }
     promql_expr_test:
@@ -511,17 +509,14 @@ tests:
   - name: the first server errors of a new instance fire, and so does one error among few requests
     interval: 1m
     input_series:
-      # 30 requests fail between two scrapes. Their series in the histogram begins with 30.
+      # 30 requests fail between two scrapes.
       - { series: 'http_responses_total{service="burst", outcome="server_error"}', values: 0x5 30x10 }
       - { series: 'http_responses_total{service="burst", outcome="other"}', values: 0x16 }
-      - { series: 'http_request_duration_seconds_count{service="burst", status="503"}', values: _x6 30x10 }
       - { series: 'http_responses_total{service="quiet", outcome="server_error"}', values: 0x5 1x10 }
       - { series: 'http_responses_total{service="quiet", outcome="other"}', values: 0+10x16 }
-      # One error among 10,000 requests, on which the histogram agrees.
+      # One error among 10,000 requests.
       - { series: 'http_responses_total{service="busy", outcome="server_error"}', values: 1x5 2x10 }
       - { series: 'http_responses_total{service="busy", outcome="other"}', values: 0+2000x16 }
-      - { series: 'http_request_duration_seconds_count{service="busy", status="503"}', values: 1x5 2x10 }
-      - { series: 'http_request_duration_seconds_count{service="busy", status="201"}', values: 0+2000x16 }
     promql_expr_test:
       - expr: group by (service) (count_over_time(ALERTS{alertname="RequestsFailing", alertstate="firing"}[16m]))
         eval_time: 16m
@@ -532,14 +527,15 @@ tests:
       - { alertname: RequestsFailing, eval_time: 7m, exp_alerts: [] }
       - { alertname: RequestsFailing, eval_time: 12m, exp_alerts: [] }
 
-  - name: the server errors of an older release count too, no request counts twice, and client errors do not fire
+  - name: server errors fire with their share of all requests, and client errors do not fire
     interval: 1m
     input_series:
-      - { series: 'http_request_duration_seconds_count{service="a", instance="old", status="503"}', values: 0+60x10 }
-      - { series: 'http_request_duration_seconds_count{service="a", instance="new", status="201"}', values: 0+60x10 }
-      - { series: 'http_responses_total{service="a", instance="new", outcome="other"}', values: 0+60x10 }
-      - { series: 'http_responses_total{service="a", instance="new", outcome="server_error"}', values: 0x10 }
+      - { series: 'http_responses_total{service="a", instance="1", outcome="server_error"}', values: 0+60x10 }
+      - { series: 'http_responses_total{service="a", instance="2", outcome="other"}', values: 0+60x10 }
+      # Every request to this service gets 422.
       - { series: 'http_request_duration_seconds_count{service="b", status="422"}', values: 0+60x10 }
+      - { series: 'http_responses_total{service="b", outcome="other"}', values: 0+60x10 }
+      - { series: 'http_responses_total{service="b", outcome="server_error"}', values: 0x10 }
     alert_rule_test:
       - { alertname: RequestsFailing, eval_time: 2m, exp_alerts: [] }
       - alertname: RequestsFailing

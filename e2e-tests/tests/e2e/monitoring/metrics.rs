@@ -270,9 +270,7 @@ fn has_series(series: &[&str], selector: &str) -> bool {
 #[tokio::test]
 async fn every_counter_whose_increase_a_rule_reads_starts_at_zero() {
     let rules = read(RULES);
-    let mut selectors = selectors_with_increase(&rules);
-    // The rules read this histogram only where an older release lacks `http_responses_total`.
-    selectors.retain(|selector| !selector.starts_with(metrics::HTTP_SECONDS));
+    let selectors = selectors_with_increase(&rules);
     assert!(selectors.len() >= 8, "{selectors:?}");
     let pair = Pair::start().await;
 
