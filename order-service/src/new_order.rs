@@ -24,6 +24,8 @@ pub(crate) struct OrderBody {
     #[serde(with = "uuid::serde::hyphenated")]
     #[garde(skip)]
     customer_id: Uuid,
+    // The client names the price, because this example has no catalogue. A real shop must compute
+    // the total itself, or a customer can choose to pay one cent.
     #[garde(dive)]
     #[schema(inline)]
     total: TotalBody,
