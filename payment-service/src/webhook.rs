@@ -1,8 +1,9 @@
 //! The route `POST /webhooks/gateway`, through which the provider says that a charge has changed.
 //!
 //! The service treats a webhook only as a hint, and looks its payment up now instead of at the next
-//! scheduled check. The new status always comes from the look-up, so a webhook that is lost, repeated
-//! or out of order does no harm.
+//! scheduled check. The new status always comes from the look-up, so a webhook that is repeated or
+//! out of order does no harm. A lost webhook only delays a payment that is still pending. But a final
+//! payment has no scheduled check, so if `refund.failed` is lost, only the audit finds the failure.
 
 use std::num::NonZeroU32;
 use std::sync::{Arc, LazyLock};
