@@ -313,7 +313,8 @@ const UNFINISHED: &str = concat!(
     of_aggregate!(),
     "UNION SELECT format('%s is a dead letter in %s (retry or discard the event)', event_type, consumer) FROM dead_letters WHERE",
     of_aggregate!(),
-    "UNION SELECT format('the timeout %s is due at %s (wait, or run `outboxctl timeouts cancel %s --yes` on that database)',
+    "UNION SELECT format('the timeout %s is due at %s (wait; only if \"Cancel a timeout\" in the runbook allows it, '
+                         'run `outboxctl timeouts cancel %s --yes` on that database)',
                          event_type, date_trunc('second', due_at), event_id)
      FROM inbox_timeouts WHERE key = $3 AND headers ->> 'ce-aggregatetype' = $2
      ORDER BY 1"
