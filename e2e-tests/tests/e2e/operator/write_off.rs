@@ -43,7 +43,7 @@ async fn rows(pair: &Pair) -> Vec<String> {
     .unwrap()
 }
 
-/// Follows step 2 of the runbook twice, while the service is stopped so that only the command can
+/// Writes off twice, as in the runbook, while the service is stopped so that only the command can
 /// change a row. `details` is what the command must show.
 async fn assert_written_off_once_and_only_with_yes(pair: &Pair, payment: Uuid, details: &[&str]) {
     pair.payments[0].kill().await.unwrap();
