@@ -7,7 +7,6 @@ use e2e_tests::{Api, MockGateway, Pair, Reply, Service, program, workspace};
 use futures::future::join_all;
 use test_support::{await_rows, eventually, http_client, target_folder};
 use tokio::process::Command;
-use tokio::sync::Mutex;
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::http::send;
@@ -94,10 +93,7 @@ async fn a_rolling_upgrade_under_load_charges_every_order_once() {
 }
 
 /// Returns the folder with the programs of the previous release. Only the first run builds them.
-pub async fn build_previous_release() -> PathBuf {
-    // Two tests that ran the script at once would delete each other's sources.
-    static BUILD: Mutex<()> = Mutex::const_new(());
-    let _building = BUILD.lock().await;
+async fn build_previous_release() -> PathBuf {
     let output = Command::new(workspace().join(".ci/previous-release"))
         .env("CARGO_TARGET_DIR", target_folder().unwrap())
         .output()

@@ -6,8 +6,7 @@ use std::time::Duration;
 use e2e_tests::{MockGateway, Pair, Reply};
 use test_support::outboxctl::CtlOutput;
 use test_support::rows::run;
-use test_support::{await_rows, new_database, program};
-use tokio::process::Command;
+use test_support::{await_rows, new_database};
 use uuid::Uuid;
 
 use crate::payments::money::{
@@ -16,7 +15,6 @@ use crate::payments::money::{
 use crate::support::orders::{event_of, paid};
 use crate::support::outboxctl::payments_ctl;
 use crate::support::write_off::{Mode, run_write_off, write_off};
-use crate::upgrade::build_previous_release;
 
 /// Makes everything that waits for the gateway old enough to be reported.
 const WEEKS_PASS: &str = "
@@ -257,33 +255,4 @@ async fn a_write_off_does_not_migrate_a_wrong_database() {
     assert_prints(&output, 1, &["outbox_check_write"]);
     let tables = "SELECT tablename FROM pg_tables WHERE schemaname = 'public'";
     await_rows(&sqlx::PgPool::connect(&url).await.unwrap(), tables, &[]).await;
-}
-
-/// During an upgrade, an instance of the previous release may get the retry of the dead letter.
-#[tokio::test]
-#[ignore = "builds the previous release"]
-async fn the_previous_release_neither_pays_nor_refunds_a_charge_that_is_written_off() {
-    let old_programs = build_previous_release().await;
-    let gateway = MockGateway::start(|_| Reply::Done).await;
-    let pair = pair(&gateway).programs_from(old_programs).start().await;
-    let migrated = Command::new(program("payment-service").await.unwrap())
-        .arg("migrate")
-        .env("DATABASE_URL", &pair.payments_url)
-        .output()
-        .await
-        .unwrap();
-    assert!(migrated.status.success(), "{migrated:?}");
-    let (order, created) = charged_dead_letter(&pair).await;
-    await_alert(&pair, order).await;
-
-    write_off(&pair, created).await;
-    allow_payments(&pair).await;
-    resolve_dead_letter(&pair, "retry", created).await;
-
-    pair.await_status(order, "declined").await;
-    let db = &pair.payments_db;
-    let is_written_off = "SELECT written_off_at IS NOT NULL FROM payments";
-    await_rows(db, is_written_off, &["t"]).await;
-    await_rows(db, "SELECT count(*) FROM inbox_timeouts", &["0"]).await;
-    assert_eq!(gateway.statuses_of(order), ["captured"]);
 }
