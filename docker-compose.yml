@@ -68,6 +68,9 @@ services:
     # the server gets real data, run `ALTER ROLE order_service_reader NOLOGIN`, and the same for payment_service_reader and for
     # each service that you add. If you need RELAY=cdc, give the role a real password instead, and write that password into
     # REPLICATION_URL.
+    #
+    # The superuser's password is public too, so write a real one into POSTGRES_PASSWORD, and into PGPASSWORD of the container
+    # `databases`. POSTGRES_PASSWORD applies only to an empty volume, so on an existing one, also run `ALTER ROLE postgres PASSWORD '…'`.
     command: [-c, wal_level=logical, -c, scram_iterations=64]
     environment:
       POSTGRES_PASSWORD: postgres

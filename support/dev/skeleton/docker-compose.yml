@@ -65,6 +65,9 @@ services:
     # Each service also gets a role for RELAY=cdc, which can copy the whole server and keeps the password `reader-secret`. So before
     # the server gets real data, run a statement such as `ALTER ROLE booking_service_reader NOLOGIN` for each service, also for one
     # that you add later. If you need RELAY=cdc, give the role a real password instead, and write that password into REPLICATION_URL.
+    #
+    # The superuser's password is public too, so write a real one into POSTGRES_PASSWORD, and into PGPASSWORD of the container
+    # `databases`. POSTGRES_PASSWORD applies only to an empty volume, so on an existing one, also run `ALTER ROLE postgres PASSWORD '…'`.
     command: [-c, wal_level=logical, -c, scram_iterations=64]
     environment:
       POSTGRES_PASSWORD: postgres
