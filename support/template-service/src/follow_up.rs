@@ -154,9 +154,10 @@ fn decision_of(status: StatusCode) -> Result<Decision, HandlerError> {
         // A later try can succeed, so these are retried without a limit. A 409 often says that the
         // first request with this key is still in flight.
         408 | 409 | 429 | 500.. => Err(HandlerError::Unavailable(problem.into())),
-        // A wrong address or key is no fault of the event, and somebody will correct the setting.
+        // A redirect or a 401 is no fault of the event, and somebody will correct the setting.
         300..=399 | 401 => Err(HandlerError::Unavailable(problem.into())),
         // Our request is wrong, and would stay wrong in every retry. An operator gets a dead letter.
+        // That includes a 404, even if its cause is a wrong path in the setting.
         _ => Err(HandlerError::Reject(problem)),
     }
 }
