@@ -45,6 +45,9 @@ pub async fn schedule(tx: &mut Transaction, id: Uuid) -> Result<(), outbox_core:
 }
 
 /// Registers one handler for each type of timeout. Fails if `url_setting` is invalid.
+///
+/// If you add a second type of timeout, register its handler in the last line of this function,
+/// because the service refuses to start if you call `with_timeouts` twice.
 pub fn handlers(url_setting: Option<String>) -> Result<Handlers, StartError> {
     let url = url_setting.as_deref().map(read_url).transpose()?;
     // By default, reqwest follows a redirect with a GET that has no body. If a proxy sent us to its
