@@ -307,11 +307,12 @@ WHERE command = 'erase' AND details -> 'target' @> jsonb_build_object('source', 
 
 /// Describes each piece of unfinished work, and what the operator can do about it. Once the service
 /// has taken a due timeout, its headers are in `parked_events` or `dead_letters`, so the first two
-/// parts find it.
+/// parts find it. They do not offer to discard it, because a timeout may be all that follows up on
+/// a refund. The runbook says when a discard is safe.
 const UNFINISHED: &str = concat!(
-    "SELECT format('%s is parked in %s (wait, or retry or discard the event)', event_type, consumer) FROM parked_events WHERE",
+    "SELECT format('%s is parked in %s (wait, or retry the event)', event_type, consumer) FROM parked_events WHERE",
     of_aggregate!(),
-    "UNION SELECT format('%s is a dead letter in %s (retry or discard the event)', event_type, consumer) FROM dead_letters WHERE",
+    "UNION SELECT format('%s is a dead letter in %s (retry the event)', event_type, consumer) FROM dead_letters WHERE",
     of_aggregate!(),
     "UNION SELECT format('the timeout %s is due at %s (wait; only if \"Cancel a timeout\" in the runbook allows it, '
                          'run `outboxctl timeouts cancel %s --yes` on that database)',
