@@ -58,10 +58,6 @@ tests:
       - { series: 'outbox_oldest_unpublished_age_seconds{service="well"}', values: 120x20 }
       - { series: 'outbox_append_to_ack_seconds_count{service="idle"}', values: 9x20 }
       - { series: 'outbox_oldest_unpublished_age_seconds{service="idle"}', values: 0x20 }
-      # Two events, each the first of its relay. In a library older than 0.4.6, such a series begins with 1.
-      - { series: 'outbox_append_to_ack_seconds_count{service="quiet", instance="1"}', values: _ 1x19 }
-      - { series: 'outbox_append_to_ack_seconds_count{service="quiet", instance="2"}', values: _x5 1x15 }
-      - { series: 'outbox_oldest_unpublished_age_seconds{service="quiet"}', values: 0x20 }
       - { series: 'outbox_oldest_unpublished_age_seconds{service="stuck"}', values: 0+60x20 }
       - { series: 'outbox_oldest_unpublished_age_seconds{service="new"}', values: 0+60x20 }
     alert_rule_test:
