@@ -70,7 +70,8 @@ services:
     # REPLICATION_URL.
     #
     # The superuser's password is public too, so write a real one into POSTGRES_PASSWORD, and into PGPASSWORD of the container
-    # `databases`. POSTGRES_PASSWORD applies only to an empty volume, so on an existing one, also run `ALTER ROLE postgres PASSWORD '…'`.
+    # `databases`. POSTGRES_PASSWORD applies only to an empty volume, so on an existing one, also run
+    # `SET scram_iterations = 4096; ALTER ROLE postgres PASSWORD '…'`.
     command: [-c, wal_level=logical, -c, scram_iterations=64]
     environment:
       POSTGRES_PASSWORD: postgres
