@@ -79,6 +79,7 @@ fn handlers(captured: impl Handler<PaymentCaptured>) -> Handlers {
         .on::<PaymentCaptured>(captured)
         .on::<PaymentDeclined>(PaymentEventHandler)
         .on::<PaymentRefunded>(PaymentEventHandler)
+        .ignoring(&[])
         // Only for speed. Sharing is safe here, because these handlers only change rows, and leave
         // nothing in the transaction that the next event could inherit. Remove this line before a
         // handler uses `SET LOCAL` or `set_config`, as for a tenant, or anything else that the

@@ -11,7 +11,8 @@ pub use crate::cdc::{
     reader::WalReader,
     slot::{Slot, SlotStatus},
 };
-pub use crate::consumer::handlers::View;
+pub use crate::consumer::handlers::Ignored;
+pub use crate::consumer::view::View;
 pub use crate::db::interval;
 pub use crate::recovery::check::{Check, ReconcileError, read_database_epoch};
 pub use crate::recovery::inbox::InboxCheck;

@@ -123,6 +123,7 @@ fn handlers(settlement: Settlement, limits: &CallLimits) -> Handlers {
     Handlers::new()
         .on_external::<OrderCreated>(charges, limits)
         .on_external::<OrderCancelled>(RefundHandler(settlement), limits)
+        .ignoring(&["OrderPaid", "OrderDeclined", "OrderRefunded"])
         // Only for speed. Sharing is safe here, because these handlers only change rows, and leave
         // nothing in the transaction that the next event could inherit. Remove this line before a
         // handler uses `SET LOCAL` or `set_config`, as for a tenant, or anything else that the

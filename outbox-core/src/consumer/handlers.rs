@@ -22,6 +22,7 @@ use uuid::Uuid;
 use super::database_epoch::EpochSource;
 use super::inbox::{InFlight, InboxState, handler_key};
 use super::limits::CallLimits;
+use super::view::View;
 use crate::config::{ConfigError, ensure};
 use crate::event::{DomainEvent, Envelope};
 use crate::handler::{ExternalHandler, Handler, HandlerError, Received};
@@ -75,13 +76,24 @@ use crate::outbox::{Transaction, ensure_open};
 #[must_use]
 pub struct Handlers {
     routes: Vec<Arc<Route>>,
+    ignored: Option<Ignored>,
     shares_transactions: bool,
+}
+
+/// The event types without a handler that a set of handlers ignores.
+#[derive(Debug, Default)]
+pub struct Ignored {
+    /// The types that [`Handlers::ignoring`] has listed.
+    pub types: Vec<String>,
+    /// True after [`Handlers::ignoring_others`].
+    pub others: bool,
 }
 
 impl fmt::Debug for Handlers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Handlers")
             .field("events", &self.keys())
+            .field("ignored", &self.ignored)
             .field("shares_transactions", &self.shares_transactions)
             .finish_non_exhaustive()
     }
@@ -109,6 +121,31 @@ impl Handlers {
         E: DomainEvent + DeserializeOwned + Send + Sync + 'static,
     {
         self.add(handler, Some(limits.clone()))
+    }
+
+    /// Lists the event types of the stream that this subscription does not need, in any version.
+    /// Such an event has no effect, and can never have one later. The inbox only records its
+    /// sequence, so that the later events of its aggregate can follow.
+    ///
+    /// Pass an empty list if you handle every type. Several calls add up.
+    ///
+    /// The list does not apply to a type that an earlier or a later release of your service has
+    /// handled, because a rollback would otherwise lose events. To retire a handler, remove it, and
+    /// then run `outboxctl ignore`.
+    pub fn ignoring(mut self, event_types: &[&str]) -> Self {
+        let listed = event_types.iter().map(|name| (*name).to_owned());
+        self.ignored.get_or_insert_default().types.extend(listed);
+        self
+    }
+
+    /// Ignores every type that has no handler, like the wildcard of a `match`. This suits a stream
+    /// of another team from which you need only a few types.
+    ///
+    /// Prefer [`ignoring`](Self::ignoring) where you can. With the wildcard, an event is lost if it
+    /// arrives before the first release that handles it, or if its handler has a misspelt `TYPE`.
+    pub fn ignoring_others(mut self) -> Self {
+        self.ignored.get_or_insert_default().others = true;
+        self
     }
 
     /// Lets the consumer apply many events in one transaction, which is faster under load. This
@@ -153,7 +190,7 @@ impl Handlers {
             aggregate_type: E::AGGREGATE,
             event_type: E::TYPE,
             version: E::VERSION,
-            read: |payload| serde_json::from_slice::<E>(payload).map(drop),
+            view: View::of::<E>,
             handler: Box::new(Typed(handler, PhantomData)),
             is_external: limits.is_some(),
             limits: limits.unwrap_or_else(|| {
@@ -249,16 +286,16 @@ impl Handlers {
         keys
     }
 
-    /// The event that each handler takes, for the contract tests.
+    /// The event that each handler takes.
     #[doc(hidden)]
     pub fn views(&self) -> Vec<View> {
-        let view = |route: &Arc<Route>| View {
-            aggregate_type: route.aggregate_type,
-            event_type: route.event_type,
-            version: route.version,
-            read: route.read,
-        };
-        self.routes.iter().map(view).collect()
+        self.routes.iter().map(|route| (route.view)()).collect()
+    }
+
+    /// What this set ignores, or `None` if it has not said so.
+    #[doc(hidden)]
+    pub fn ignored(&self) -> Option<&Ignored> {
+        self.ignored.as_ref()
     }
 
     pub(crate) fn has_external_calls(&self) -> bool {
@@ -290,35 +327,12 @@ impl Handlers {
     }
 }
 
-/// A handler's struct for its event, without the struct's type.
-pub struct View {
-    /// `DomainEvent::AGGREGATE`.
-    pub aggregate_type: &'static str,
-    /// `DomainEvent::TYPE`.
-    pub event_type: &'static str,
-    /// `DomainEvent::VERSION`.
-    pub version: u32,
-    /// Fails if the struct cannot be deserialised from this payload.
-    pub read: Read,
-}
-
-impl fmt::Debug for View {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("View")
-            .field("event_type", &self.event_type)
-            .field("version", &self.version)
-            .finish_non_exhaustive()
-    }
-}
-
-type Read = fn(&[u8]) -> serde_json::Result<()>;
-
 /// One registered handler, with the events that it accepts and the limits of its calls.
 pub(super) struct Route {
     aggregate_type: &'static str,
     pub event_type: &'static str,
     version: u32,
-    read: Read,
+    view: fn() -> View,
     pub handler: Box<dyn ErasedHandler>,
     pub is_external: bool,
     pub limits: CallLimits,

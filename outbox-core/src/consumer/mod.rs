@@ -65,6 +65,7 @@ mod pull;
 pub(crate) mod releases;
 pub(crate) mod step;
 pub(crate) mod subscription;
+pub(crate) mod view;
 
 use std::fmt;
 use std::pin::pin;
