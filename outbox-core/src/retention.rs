@@ -135,9 +135,13 @@ impl Retention {
 /// A *recovered* event is an event that a restore of the database lost, and that was copied back
 /// from the stream. Such an event stays until it is resolved, because until then the business rows
 /// lack its change.
+///
+/// An aggregate whose events 8 and 9 are deleted may never have had events 1 to 7, so a consumer may
+/// still have both parked. If `append_next` then began at 1, those old changes would take effect after
+/// seven newer ones. So `counters` keeps the highest sequence, unless event 1 is deleted with it.
 pub(crate) const DELETE_PUBLISHED: &str = "
 WITH old AS (
-    SELECT event_id, stream_sequence FROM outbox_deliveries
+    SELECT event_id, stream_sequence, aggregate_type, aggregate_id, aggregate_sequence FROM outbox_deliveries
     WHERE published_at < now() - $1::interval
       AND NOT EXISTS (
           SELECT FROM recovered_events recovered
@@ -150,6 +154,17 @@ WITH old AS (
     DELETE FROM outbox_deliveries USING old WHERE outbox_deliveries.event_id = old.event_id
 ), recovered AS (
     DELETE FROM recovered_events USING old WHERE recovered_events.event_id = old.event_id
+), counters AS (
+    INSERT INTO outbox_sequences AS stored
+    SELECT aggregate_type, aggregate_id, max(aggregate_sequence) FROM old
+    GROUP BY aggregate_type, aggregate_id
+    -- A counter that is ahead is left out, so that retention does not wait for an `append_next`.
+    HAVING min(aggregate_sequence) > 1 AND max(aggregate_sequence) > coalesce((
+        SELECT last_sequence FROM outbox_sequences WHERE (aggregate_type, aggregate_id) = (old.aggregate_type, old.aggregate_id)
+    ), 0)
+    ORDER BY aggregate_type, aggregate_id
+    ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE
+    SET last_sequence = greatest(stored.last_sequence, excluded.last_sequence)
 ), watermark AS (
     UPDATE outbox_retention_watermark SET stream_sequence = latest.stream_sequence
     FROM (SELECT max(stream_sequence) AS stream_sequence FROM old) latest

@@ -339,8 +339,9 @@ impl Transaction {
     /// the aggregate until the commit.
     ///
     /// Use this method if your table has no version column, if a version can rise without an event,
-    /// or if the rows had versions before they had events. For any one aggregate, always use the
-    /// same of the two methods.
+    /// or if the rows had versions before they had events. For any one aggregate, keep to one of the two
+    /// methods. If its first event has wrongly got a version such as 8, you can still change to this
+    /// method, which then goes on with 9.
     ///
     /// If you use a savepoint, append only after it has ended. A `ROLLBACK TO` takes back the
     /// aggregate's counter but not the event, so every later append to that aggregate would fail.

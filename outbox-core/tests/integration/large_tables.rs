@@ -171,7 +171,9 @@ async fn a_claim_does_not_use_a_plan_for_an_empty_table() {
 async fn the_inbox_does_not_use_a_plan_for_an_empty_table() {
     let outbox = TestOutbox::new().await;
     let db = plain_pool(&outbox);
-    let inbox = TestInbox::new(db.clone(), Handlers::new()).await.unwrap();
+    let inbox = TestInbox::new(db.clone(), Handlers::new().ignoring_others())
+        .await
+        .unwrap();
     let deliver = async || {
         let aggregate = Uuid::now_v7();
         for sequence in [1, 2] {

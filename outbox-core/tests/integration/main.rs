@@ -6,6 +6,7 @@ mod clock;
 mod cloudevents;
 mod cluster;
 mod consumer;
+mod existing_rows;
 mod large_tables;
 mod migrations;
 mod outbox;
