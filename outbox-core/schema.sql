@@ -154,7 +154,8 @@ CREATE TRIGGER outbox_events_keep_deliveries AFTER DELETE ON outbox_events REFER
     FOR EACH STATEMENT EXECUTE FUNCTION outbox_events_keep_deliveries();
 
 -- The last sequence of each aggregate whose sequences the library assigns, as with `append_next`.
--- Retention never deletes these rows, because the aggregate would then begin at 1 again.
+-- Retention never deletes these rows, because the aggregate would then begin at 1 again. For the same
+-- reason it adds a row when it deletes later events of an aggregate without event 1.
 CREATE TABLE outbox_sequences (
     aggregate_type text   COLLATE "C" NOT NULL,
     aggregate_id   text   COLLATE "C" NOT NULL,
@@ -165,10 +166,30 @@ CREATE TABLE outbox_sequences (
 
 -- Returns the aggregate's next sequence. The row stays locked until the caller's transaction ends,
 -- so the events of one aggregate commit in sequence order.
-CREATE FUNCTION outbox_next_sequence(aggregate_type text, aggregate_id text) RETURNS bigint LANGUAGE sql AS $$
-    INSERT INTO outbox_sequences AS stored VALUES ($1, $2, 1)
-    ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE SET last_sequence = stored.last_sequence + 1
-    RETURNING last_sequence
+--
+-- The sequence also lies beyond those that the application has passed itself. If it began at 1 after
+-- the application's events 8 and 9, consumers would apply the new changes before the older ones.
+CREATE FUNCTION outbox_next_sequence(aggregate_type text, aggregate_id text) RETURNS bigint
+LANGUAGE plpgsql SET enable_seqscan = off SET jit = off AS $$
+#variable_conflict use_column
+DECLARE
+    assigned bigint;
+BEGIN
+    INSERT INTO outbox_sequences AS stored
+    VALUES ($1, $2, 1 + coalesce((
+        SELECT aggregate_sequence FROM outbox_events event
+        WHERE (aggregate_type, aggregate_id) = ($1, $2)
+          -- A change that a restore has lost must still get its old sequence. Otherwise nothing would
+          -- stop a new change of the stale row, and no handler could make the lost change again.
+          AND NOT EXISTS (SELECT FROM recovered_events WHERE event_id = event.event_id AND resolved_at IS NULL)
+        ORDER BY aggregate_sequence DESC
+        LIMIT 1
+    ), 0))
+    ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE
+    SET last_sequence = greatest(stored.last_sequence + 1, excluded.last_sequence)
+    RETURNING last_sequence INTO assigned;
+    RETURN assigned;
+END
 $$;
 
 -- The stream that this outbox publishes to. The service writes the row, so that outbox-relay and
@@ -491,7 +512,7 @@ CREATE TABLE processed_events (
     -- The message's position in the stream. When the stream no longer has the message, this column
     -- shows the reconciler that the message was consumed in time.
     stream_sequence    bigint,
-    -- True if the subscription had no handler for the event's type, so that the event only took its
+    -- True if the subscription has ignored the event's type, so that the event only took its
     -- sequence. You may add the handler later, and an operator could then no longer tell.
     is_skipped         boolean     NOT NULL DEFAULT false,
 
@@ -740,6 +761,19 @@ CREATE TABLE inbox_subscriptions (
     heartbeat_at       timestamptz NOT NULL DEFAULT now(),
 
     PRIMARY KEY (consumer, stream, declaration)
+);
+
+-- The event types that any release of a subscription has handled, or that an operator has told it to
+-- ignore. An event of a type that was handled once waits for a handler, even if the running release
+-- ignores the type. Otherwise a rollback would skip it for good. The rows never expire.
+CREATE TABLE inbox_event_types (
+    consumer   text    NOT NULL,
+    -- The subject filter of an unordered subscription counts as a type too, such as 'subject crm.>'.
+    event_type text    NOT NULL,
+    -- Set by `outboxctl ignore`, and cleared when a release registers a handler.
+    is_ignored boolean NOT NULL DEFAULT false,
+
+    PRIMARY KEY (consumer, event_type)
 );
 
 -- When a subscription with `Start::Now` first ran. Without this row, each restart would move its

@@ -33,7 +33,7 @@ GRANT SELECT, INSERT, UPDATE ON data_loss_incidents TO :"relay";
 -- itself, but the service handles any event that this role puts into parked_events.
 GRANT SELECT ON ALL TABLES IN SCHEMA :"schema" TO :"operate";
 GRANT INSERT, UPDATE ON processed_events, inbox_sequences, parked_events, outbox_retention_watermark,
-    outbox_sequences, data_loss_incidents TO :"operate";
+    outbox_sequences, data_loss_incidents, inbox_event_types TO :"operate";
 GRANT UPDATE ON outbox_deliveries, recovered_events TO :"operate";
 GRANT DELETE ON outbox_deliveries, outbox_events, recovered_events, parked_events, dead_letters TO :"operate";
 -- For erase, rebuild and discarded or cancelled timeouts. A rebuild also needs DELETE on the tables of its projection.

@@ -73,7 +73,7 @@ async fn main() -> Result<()> {
     .with_stream(orders.clone())
     .with_consumer(
         Subscription::new(orders, "shipping"),
-        Handlers::new().on(Ship),
+        Handlers::new().on(Ship).ignoring(&[]),
     );
     let shutdown = CancellationToken::new();
     let running = tokio::spawn(runtime.run(shutdown.clone()));

@@ -269,11 +269,14 @@ async fn start_shipping(nats: &Nats, carrier: &Carrier) -> Result<PgPool> {
             Subscription::new(order_stream(), "shipping"),
             Handlers::new()
                 .on::<OrderCreated>(Shipping)
-                .on::<OrderCancelled>(Shipping),
+                .on::<OrderCancelled>(Shipping)
+                .ignoring(&["OrderPaid", "OrderDeclined", "OrderRefunded"]),
         )
         .with_consumer(
             Subscription::new(payment_stream(), "shipping").with_suffix("payments"),
-            Handlers::new().on::<PaymentCaptured>(Shipping),
+            Handlers::new()
+                .on::<PaymentCaptured>(Shipping)
+                .ignoring(&["PaymentDeclined", "PaymentRefunded"]),
         )
         .with_timeouts(
             Handlers::new()

@@ -21,7 +21,7 @@ use crate::config::{
     ensure,
 };
 use crate::consumer::releases::Registrations;
-use crate::consumer::{Consumer, Handlers, Subscription};
+use crate::consumer::{Consumer, Handlers, Subscription, new_name};
 use crate::db::background_pool;
 use crate::db::migrate::{ensure_migrated, migrations};
 use crate::db::preflight::{SetupError, preflight};
@@ -210,7 +210,8 @@ impl Runtime {
     ///
     /// # Errors
     /// At the start, this method fails if the database is unreachable, unsupported or not migrated,
-    /// or if the settings are invalid. The only later error is [`SetupError::TaskEnded`], which
+    /// if the settings or the handlers are invalid, or if a subscription
+    /// [looks renamed](Subscription::beside). The only later error is [`SetupError::TaskEnded`], which
     /// means that this library has a bug.
     ///
     /// # Panics
@@ -252,12 +253,20 @@ impl Runtime {
     }
 
     async fn register_in(&self, db: &PgPool) -> Result<(), SetupError> {
-        // Fail before the database records a stream that you may not have meant.
+        // Fail before the database records a stream or a release that you may not have meant.
         if let Some(error) = &self.repeated_call {
             return Err(error.clone().into());
         }
+        for (subscription, handlers) in &self.subscriptions {
+            subscription.check(handlers)?;
+        }
         with_db_timeout(async {
             ensure_migrated(db, &migrations()).await?;
+            let subscriptions = self
+                .subscriptions
+                .iter()
+                .map(|(subscription, _)| subscription);
+            new_name::check(db, &Vec::from_iter(subscriptions)).await?;
             if let Some(stream) = &self.stream {
                 write_source(db, stream).await?;
             }
@@ -367,6 +376,8 @@ impl Runtime {
                 retention = retention.with_table(table);
             }
             add_loop("retention", retention.run(health.clone()).boxed());
+            // Also without handlers for timeouts, because a team may have forgotten `with_timeouts`.
+            gauges = gauges.with_timeouts();
         }
         add_loop("registration", registrations.run(health.clone()).boxed());
         add_loop("peers", peers.run().boxed());

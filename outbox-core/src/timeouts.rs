@@ -186,7 +186,7 @@ pub struct Dispatcher {
     consumer: Consumer,
     /// The types and versions that have a handler, such as `ReservationExpired v1`. Any other
     /// timeout stays scheduled, because another release may have a handler for it. If no release
-    /// takes the timeout, `outboxctl status` reports it.
+    /// takes the timeout, `outboxctl status` and the gauge `inbox_overdue_timeouts` report it.
     handler_keys: Vec<String>,
 }
 
@@ -212,10 +212,8 @@ impl Dispatcher {
         });
         // Only this service schedules timeouts, so every timeout is meant for a handler. A timeout
         // of an unknown type must therefore wait for its handler, and not be passed over.
-        let subscription = Subscription {
-            keeps_unknown_types: true,
-            ..Subscription::unordered("this service", ">", NAME)
-        };
+        let handlers = handlers.ignoring_nothing();
+        let subscription = Subscription::unordered("this service", ">", NAME);
         let consumer = Consumer::new(outbox.clone(), subscription, handlers, config)?;
         Ok(Self {
             outbox,

@@ -122,7 +122,13 @@ struct Application {
 
 impl Application {
     async fn sharing(handler: impl Handler<NoteEdited>) -> Self {
-        Self::start(Handlers::new().on(handler).with_shared_transactions()).await
+        Self::start(
+            Handlers::new()
+                .on(handler)
+                .ignoring(&[])
+                .with_shared_transactions(),
+        )
+        .await
     }
 
     async fn start(handlers: Handlers) -> Self {
@@ -189,7 +195,7 @@ impl Application {
 
 #[tokio::test]
 async fn events_in_their_own_transactions_log_their_own_ids() {
-    let application = Application::start(Handlers::new().on(OneByOne)).await;
+    let application = Application::start(Handlers::new().on(OneByOne).ignoring(&[])).await;
     let events = Vec::from_iter((0..30).map(|note| edit(&format!("own{note}"), 1)));
     application.deliver(&events).await;
     application.await_applied(30).await;

@@ -10,6 +10,7 @@ mod erase;
 mod error;
 mod history;
 mod hooks;
+mod ignore;
 mod impact;
 mod inbox;
 mod incidents;
@@ -36,6 +37,7 @@ pub use erase::{Erased, erase};
 pub use error::OperatorError;
 pub use history::{InboxState, SequenceRow, ServiceHistory, find, history, with_correlated};
 pub use hooks::{ExternalStep, external_steps};
+pub use ignore::{IgnoredType, ignore};
 pub use impact::{Impact, TypeImpact};
 pub use inbox::{InboxEvent, InboxFilter, InboxMessage, InboxTable, inbox_events, inbox_messages};
 pub use incidents::{Incident, IncidentReport, LostChanges, incidents, resolve_incidents};
@@ -50,7 +52,8 @@ pub use republish::{Republished, republish};
 pub use resolve::{Resolution, Resolved, resolve};
 pub use selection::Selection;
 pub use status::{
-    BlockedAggregate, CdcStatus, Gap, Lease, ParkedCount, Status, SubscriptionCount, status,
+    BlockedAggregate, CdcStatus, Gap, Lease, ParkedCount, Status, SubscriptionCount, Unhandled,
+    status,
 };
 pub use stream_messages::message_of;
 pub use stream_status::{ConsumerStatus, StreamStatus, consumer_status, stream_status};

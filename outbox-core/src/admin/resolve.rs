@@ -188,8 +188,7 @@ async fn resolve_one(
                 consumer,
                 &in_flight,
                 state,
-                Some(Duration::ZERO),
-                Some(&stored.event.reason),
+                parked_store::Wait::Delay(Duration::ZERO, Some(&stored.event.reason)),
             )
             .await?;
         }

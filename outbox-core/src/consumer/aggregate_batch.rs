@@ -22,7 +22,7 @@ use super::commit::{Committer, LOCK_TIMEOUT};
 use super::counters::count_outcome;
 use super::inbox::{self, InFlight, ParkedClaim, ParkedState, Verdict};
 use super::ordering::WaitingLines;
-use super::parked_store;
+use super::parked_store::{self, Wait};
 use super::step::Outcome;
 use crate::crash_point;
 use crate::db::with_db_timeout;
@@ -182,7 +182,7 @@ impl AggregateBatches {
         for (in_flight, state) in std::iter::zip(batch.iter_mut(), states) {
             let is_done = matches!(state.verdict(&in_flight.event), Verdict::AlreadyDone(_));
             if is_done
-                || handlers.leaves_to_others(&in_flight.event, &state)
+                || state.must_wait(handlers, &in_flight.event)
                 || started_at.elapsed() > MAX_DURATION
             {
                 break;
@@ -252,7 +252,14 @@ pub async fn park_followers(
                 && !state.is_parked
                 && started_at.elapsed() < MAX_DURATION
             {
-                parked_store::park(tx, consumer, &next, ParkedState::default(), None, None).await?;
+                parked_store::park(
+                    tx,
+                    consumer,
+                    &next,
+                    ParkedState::default(),
+                    Wait::Predecessor,
+                )
+                .await?;
                 followers.push(next);
             }
         }
@@ -271,7 +278,9 @@ async fn record(
     batch: &[Arc<InFlight>],
 ) -> Result<(), HandlerError> {
     let batch: Vec<_> = batch.iter().map(|in_flight| &**in_flight).collect();
-    let skipped = committer.handlers.skipped(&batch);
+    let events = batch.iter().map(|in_flight| &in_flight.event);
+    let skipped = events.filter(|event| committer.handlers.find(event).is_none());
+    let skipped = skipped.map(|event| event.id).collect();
     let row = inbox::record_query(RECORD_BATCH, &committer.consumer, &batch, skipped)
         .fetch_one(tx)
         .await?;

@@ -97,7 +97,8 @@ impl Committer {
         // duplicate therefore waits here, before its handler has run, and then finds that the event
         // is no longer the next one.
         let in_flight: Vec<_> = batch.iter().map(|event| &*event.in_flight).collect();
-        let skipped = self.handlers.skipped(&in_flight);
+        let skipped = batch.iter().filter(|event| event.effect.is_none());
+        let skipped = skipped.map(|event| event.in_flight.event.id).collect();
         let advanced =
             inbox::record(&mut tx, &self.consumer, &in_flight, skipped, lock_timeout).await?;
         let is_applied =

@@ -8,7 +8,7 @@ use super::step::Outcome;
 use crate::event::Envelope;
 use crate::telemetry::metric;
 
-const OTHER_TYPE: &str = "other";
+pub const OTHER_TYPE: &str = "other";
 const MALFORMED: &str = "malformed";
 
 /// Exports each series of deliveries as 0. An alert looks for an increase, and would miss the first

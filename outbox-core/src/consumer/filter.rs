@@ -4,6 +4,7 @@
 use sqlx::PgPool;
 use time::OffsetDateTime;
 
+use super::other_filters::{self, OtherFilter};
 use super::subscription::Subscription;
 use crate::db::with_db_timeout;
 use crate::event::WireMessage;
@@ -15,9 +16,9 @@ pub(crate) struct MessageFilter<'a> {
     db: &'a PgPool,
     subscription: &'a Subscription,
     start_time: Option<OffsetDateTime>,
-    /// The subject filters of all running releases. They are read from the database only when a
-    /// message does not match the filter of this release.
-    registered: Option<Vec<String>>,
+    /// The subject filters of all releases. They are read from the database only when a message does
+    /// not match the filter of this release.
+    others: Option<Vec<OtherFilter>>,
 }
 
 impl<'a> MessageFilter<'a> {
@@ -30,17 +31,15 @@ impl<'a> MessageFilter<'a> {
             db,
             subscription,
             start_time,
-            registered: None,
+            others: None,
         }
     }
 
     /// Returns true if the message belongs to the subscription. Otherwise the message may be
     /// acknowledged without a record in the inbox.
     ///
-    /// A message belongs to the subscription if the filter of any running release matches, because
-    /// all instances share one durable consumer. For example, a new release widens the filter from
-    /// `crm.customer.>` to `crm.>`. The broker then sends `crm.invoice.paid` to old instances too,
-    /// and an old instance must not drop that message.
+    /// A message also belongs to the subscription if only the filter of another release matches,
+    /// because all releases share one durable consumer: see `other_filters`.
     pub async fn matches(&mut self, message: &WireMessage) -> sqlx::Result<bool> {
         // A replay or a republish puts an old event at the end of the stream. If the event was
         // appended before the subscription's start, the subscription still must not get it.
@@ -53,18 +52,13 @@ impl<'a> MessageFilter<'a> {
         if subject::covers(&self.subscription.filter, &message.subject) {
             return Ok(true);
         }
-        if self.registered.is_none() {
-            let filters =
-                sqlx::query_scalar("SELECT filter FROM inbox_subscriptions WHERE consumer = $1")
-                    .bind(&self.subscription.durable)
-                    .fetch_all(self.db);
-            self.registered = Some(with_db_timeout(filters).await?);
+        if self.others.is_none() {
+            let load = other_filters::load(self.db, &self.subscription.durable);
+            self.others = Some(with_db_timeout(load).await?);
         }
-        Ok(self
-            .registered
-            .iter()
-            .flatten()
-            .any(|filter| subject::covers(filter, &message.subject)))
+        let mut others = self.others.iter().flatten();
+        Ok(others
+            .any(|other| !other.is_ignored && subject::covers(&other.filter, &message.subject)))
     }
 
     /// Returns the messages that match.

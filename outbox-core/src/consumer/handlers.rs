@@ -17,10 +17,9 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use tracing::{Instrument, Span};
-use uuid::Uuid;
 
 use super::database_epoch::EpochSource;
-use super::inbox::{InFlight, InboxState, handler_key};
+use super::inbox::{InFlight, handler_key};
 use super::limits::CallLimits;
 use super::view::View;
 use crate::config::{ConfigError, ensure};
@@ -32,17 +31,17 @@ use crate::outbox::{Transaction, ensure_open};
 /// The handlers of one subscription. Each event that has a handler gets a transaction of its own,
 /// unless you call [`with_shared_transactions`](Self::with_shared_transactions).
 ///
-/// You need not register a handler for every event type in the stream. An event of any other type
-/// has no effect, but the inbox records its sequence, so that the later events of its aggregate can
-/// follow.
+/// The set works like a `match`: it must handle each type of event in the stream, or list the type
+/// with [`ignoring`](Self::ignoring), or have the wildcard [`ignoring_others`](Self::ignoring_others).
+/// The runtime refuses a subscription whose set calls neither method. The handlers of timeouts need
+/// neither, because no timeout is ever ignored.
 ///
-/// An event of a registered type becomes a dead letter if no handler has the event's aggregate type
-/// and version, or if the payload cannot be deserialised. For example, if you register only version
-/// 1 of `OrderPaid`, an `OrderPaid` of version 2 becomes a dead letter.
+/// An event of any other type, or in a version that has no handler, waits for a release that can handle
+/// it. So do the later events of its aggregate, while other aggregates go on. The log, `outboxctl status`
+/// and the gauge `inbox_unhandled_events` name the type.
 ///
-/// During a deploy, another running release of your service may have a handler for an event's type
-/// and version that this release lacks. The event is then parked until an instance of that release
-/// takes it.
+/// An event becomes a dead letter if its handler is for another aggregate type, or if its payload
+/// cannot be deserialised.
 ///
 /// # Examples
 ///
@@ -69,7 +68,10 @@ use crate::outbox::{Transaction, ensure_open};
 /// ) -> Handlers {
 ///     // Each call may take 10 s, and 16 run at once.
 ///     let limits = CallLimits::from_timeout(Duration::from_secs(10)).with_concurrency(16);
-///     Handlers::new().on(invoices).on_external(refunds, &limits)
+///     Handlers::new()
+///         .on(invoices)
+///         .on_external(refunds, &limits)
+///         .ignoring(&["OrderCreated", "OrderDeclined", "OrderRefunded"])
 /// }
 /// ```
 #[derive(Default)]
@@ -205,21 +207,15 @@ impl Handlers {
         self.routes.iter()
     }
 
-    /// Returns the route for the event, or `None` if no handler has the event's type.
+    /// Returns the route for the event, or `None` if no handler has the event's type and version.
     ///
-    /// If the type is registered, but not with the event's version or aggregate type, this function
-    /// still returns a route of that type. The route then rejects the event, so that the event
-    /// becomes a dead letter and is not passed over unnoticed.
+    /// If only a handler of another aggregate type has them, this function returns that route, which
+    /// then rejects the event as a dead letter.
     pub(super) fn find(&self, event: &Envelope) -> Option<&Arc<Route>> {
         self.routes
             .iter()
-            .filter(|route| route.event_type == event.event_type)
-            .max_by_key(|route| {
-                (
-                    route.aggregate_type == event.aggregate.kind,
-                    route.version == event.version,
-                )
-            })
+            .filter(|route| route.event_type == event.event_type && route.version == event.version)
+            .max_by_key(|route| route.aggregate_type == event.aggregate.kind)
     }
 
     /// Returns true if the event may take effect in one transaction with other events. An event
@@ -231,27 +227,31 @@ impl Handlers {
         !in_flight.is_retry() && (self.shares_transactions || self.find(&in_flight.event).is_none())
     }
 
-    /// Returns the ids of those events whose type has no handler.
-    pub(super) fn skipped(&self, events: &[&InFlight]) -> Vec<Uuid> {
-        events
-            .iter()
-            .filter(|in_flight| self.find(&in_flight.event).is_none())
-            .map(|in_flight| in_flight.event.id)
-            .collect()
-    }
-
     pub(super) fn find_version(&self, event_type: &str, version: u32) -> Option<&Arc<Route>> {
         self.routes
             .iter()
             .find(|route| route.event_type == event_type && route.version == version)
     }
 
-    /// Returns true if only another running release can handle the event.
-    pub(super) fn leaves_to_others(&self, event: &Envelope, state: &InboxState) -> bool {
-        state.has_handler
-            && self
-                .find_version(&event.event_type, event.version)
-                .is_none()
+    /// Returns true if some version of the type has a handler.
+    pub(super) fn has_type(&self, event_type: &str) -> bool {
+        self.routes
+            .iter()
+            .any(|route| route.event_type == event_type)
+    }
+
+    pub(super) fn ignores(&self, event_type: &str) -> bool {
+        self.ignored.as_ref().is_some_and(|ignored| {
+            ignored.others || ignored.types.iter().any(|listed| listed == event_type)
+        })
+    }
+
+    /// Takes back whatever the set has said about ignoring.
+    pub(crate) fn ignoring_nothing(self) -> Self {
+        Self {
+            ignored: Some(Ignored::default()),
+            ..self
+        }
     }
 
     /// Replaces each handler with the result of `wrap`. The second argument of `wrap` is true if
@@ -302,10 +302,30 @@ impl Handlers {
         self.routes.iter().any(|route| route.is_external)
     }
 
+    /// Fails if the set does not say what it ignores, or if it says two things about one event.
+    pub(super) fn check(&self, subscription: &str, is_ordered: bool) -> Result<(), ConfigError> {
+        self.check_routes(is_ordered)?;
+        ensure(
+            self.ignored.is_some(),
+            &format!(
+                "the handlers of {subscription} do not say which events they ignore, and any other event \
+                 would wait for a handler. List each type of the stream that you do not need, as in \
+                 Handlers::new().on(Ship).ignoring(&[\"OrderPaid\"]), or add .ignoring_others()"
+            ),
+        )?;
+        let mut listed = self.ignored.iter().flat_map(|ignored| &ignored.types);
+        listed.try_for_each(|event_type| {
+            ensure(
+                !self.has_type(event_type),
+                &format!("{subscription} has a handler for {event_type}, so remove that type from .ignoring(..)"),
+            )
+        })
+    }
+
     /// Fails if [`find`](Self::find) could not choose between two handlers. An event of an unordered
     /// subscription has an aggregate type of its own, which matches no handler. So of two handlers
     /// for a cart's `Expired` and a reservation's `Expired`, the last would get both.
-    pub(super) fn check(&self, is_ordered: bool) -> Result<(), ConfigError> {
+    fn check_routes(&self, is_ordered: bool) -> Result<(), ConfigError> {
         let reason = if is_ordered {
             ""
         } else {

@@ -17,6 +17,8 @@ use sqlx::{FromRow, PgConnection, PgExecutor, Postgres, Row};
 use tracing::Span;
 use uuid::Uuid;
 
+use super::event_types::{self, KnownType};
+use super::handlers::Handlers;
 use super::step::{ConsumerError, Outcome};
 use crate::db::lease::Lease;
 use crate::db::{Timestamp, column};
@@ -144,8 +146,8 @@ pub struct InboxState {
     is_processed: bool,
     is_dead: bool,
     pub is_parked: bool,
-    /// Some running release has a handler for the event's type and version.
-    pub has_handler: bool,
+    #[sqlx(flatten)]
+    known_type: KnownType,
     /// The database epoch in which this state was read.
     pub database_epoch: String,
 }
@@ -184,6 +186,11 @@ impl InboxState {
                 .conflict(event)
                 .map_or(Verdict::AlreadyDone(Outcome::Duplicate), Verdict::Conflict),
         }
+    }
+
+    /// Returns true if the event must wait for a release that has a handler for it.
+    pub(super) fn must_wait(&self, handlers: &Handlers, event: &Envelope) -> bool {
+        event_types::must_wait(handlers, &event.event_type, event.version, self.known_type)
     }
 
     /// Returns the evidence that a different event has taken this event's sequence, or `None` if
@@ -269,16 +276,18 @@ pub async fn load(
     consumer: &str,
     events: &[&Envelope],
 ) -> sqlx::Result<Vec<InboxState>> {
-    bind_events(
-        "SELECT *, (SELECT database_epoch()) FROM inbox_load($1, $2, $3, $4, $5, $6, $7)",
-        consumer,
-        events,
-    )
-    .bind(column(events, |e| handler_key(&e.event_type, e.version)))
-    .try_map(|row| InboxState::from_row(&row))
-    .fetch_all(db)
-    .await
+    bind_events(LOAD, consumer, events)
+        .bind(column(events, |e| handler_key(&e.event_type, e.version)))
+        .bind(column(events, |e| &e.event_type))
+        .try_map(|row| InboxState::from_row(&row))
+        .fetch_all(db)
+        .await
 }
+
+const LOAD: &str = "
+    SELECT *, (SELECT database_epoch()),
+           (SELECT is_ignored FROM inbox_event_types WHERE consumer = $1 AND event_type = ($8::text[])[ordinality])
+    FROM inbox_load($1, $2, $3, $4, $5, $6, $7) WITH ORDINALITY";
 
 /// [`load`] for a single event.
 pub async fn load_one(

@@ -35,8 +35,8 @@
 //! A new event ends in one of three ways:
 //!
 //! - The event is *applied*: the handler's changes are committed.
-//! - The event is *parked*: it is stored in `parked_events`, to wait for a retry or for an earlier
-//!   event. The parked loop takes the event from there when the event is due.
+//! - The event is *parked*: it is stored in `parked_events`, to wait for a retry, for an earlier
+//!   event or for a release with a handler. The parked loop takes the event from there.
 //! - The event becomes a *dead letter*: it is stored in `dead_letters`, to wait for an operator.
 //!
 //! In all three cases the consumer commits first, and then acknowledges the message. An event that
@@ -50,11 +50,14 @@ mod counters;
 pub(crate) mod database_epoch;
 mod dead_letters;
 pub(crate) mod durable;
+mod event_types;
 pub(crate) mod filter;
 pub(crate) mod handlers;
 pub(crate) mod inbox;
 pub(crate) mod limits;
+pub(crate) mod new_name;
 mod ordering;
+mod other_filters;
 mod parked_leases;
 mod parked_loop;
 pub(crate) mod parked_store;
@@ -65,6 +68,7 @@ mod pull;
 pub(crate) mod releases;
 pub(crate) mod step;
 pub(crate) mod subscription;
+mod unhandled;
 pub(crate) mod view;
 
 use std::fmt;
@@ -88,7 +92,7 @@ use self::pull::Pull;
 pub use self::step::ConsumerError;
 pub(crate) use self::step::Outcome;
 pub(crate) use self::subscription::{Start, Subscription};
-use crate::config::{Backoff, ConfigError, ConsumerConfig, MAX_PAUSE, ensure};
+use crate::config::{Backoff, ConfigError, ConsumerConfig, MAX_PAUSE};
 use crate::crash_point;
 use crate::event::WireMessage;
 use crate::nats::broker::{Broker, BrokerError};
@@ -140,9 +144,8 @@ impl Consumer {
     ///
     /// # Errors
     ///
-    /// Fails if `config` is invalid, if two handlers are registered for the same event type and
-    /// version of one aggregate type, or if a projection does not start at the beginning of the
-    /// stream. In an unordered subscription, different aggregate types do not tell two handlers apart.
+    /// Fails if `config` is invalid, if `handlers` has two handlers for one event or does not say what
+    /// it ignores, or if a projection does not start at the beginning of the stream.
     pub fn new(
         outbox: Outbox,
         subscription: Subscription,
@@ -150,10 +153,7 @@ impl Consumer {
         config: ConsumerConfig,
     ) -> Result<Self, ConfigError> {
         config.check()?;
-        handlers.check(subscription.is_ordered)?;
-        let is_complete =
-            subscription.projection_tables.is_empty() || subscription.start == Start::Beginning;
-        ensure(is_complete, "a projection must start at the beginning")?;
+        subscription.check(&handlers)?;
         let health = outbox.health.clone();
         let processor = Arc::new(Processor::new(outbox, subscription, handlers, config));
         Ok(Self {

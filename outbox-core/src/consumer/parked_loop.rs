@@ -9,7 +9,7 @@
 //! [`parked_store`] groups the parked events into *queues*, by event type, version and number of
 //! failures. Each poll goes through the queues, beginning with those that have the fewest failures:
 //!
-//! 1. The poll skips a queue if only another release has its handler, or if the handler is paused.
+//! 1. The poll skips a queue if its events wait for another release, or if the handler is paused.
 //! 2. The poll claims as many events as the handler's *window* has room for. A window limits the
 //!    parked events that one handler has in flight.
 //! 3. From a queue of retries, the poll claims no more than the handler's retry budget allows.
@@ -29,6 +29,8 @@ use super::parked_leases::ParkedLeases;
 use super::parked_store::{self, Capacity, Queue};
 use super::process::Processor;
 use super::step::{ConsumerError, Outcome};
+use super::unhandled::UnhandledReport;
+use super::{event_types, other_filters};
 use crate::db::with_db_timeout;
 use crate::util::sync::resume_panic;
 
@@ -59,6 +61,7 @@ pub(super) struct ParkedLoop {
     leases: Arc<ParkedLeases>,
     tasks: JoinSet<Finished>,
     in_flight: HashMap<Uuid, WindowSlot>,
+    unhandled: UnhandledReport,
 }
 
 type Finished = (Uuid, Result<Outcome, ConsumerError>);
@@ -85,6 +88,7 @@ impl ParkedLoop {
             processor,
             tasks: JoinSet::new(),
             in_flight: HashMap::new(),
+            unhandled: UnhandledReport::default(),
         }
     }
 
@@ -204,22 +208,36 @@ impl ParkedLoop {
         self.processor.report("inbox", result);
     }
 
-    /// Lists the queues that this instance may claim from. These are the queues for which this
-    /// instance has a handler, and the queues for which no running release has one. An event of the
-    /// second kind must still be processed, or its successors would wait for ever. The exception is
-    /// a subscription with `keeps_unknown_types`, whose events wait for a handler.
-    async fn queues(&self) -> sqlx::Result<Vec<Queue>> {
-        let subscription = &self.processor.subscription;
-        let mut queues = with_db_timeout(parked_store::list(
-            self.processor.db(),
-            &subscription.durable,
-        ))
-        .await?;
-        queues.retain(|queue| {
-            let is_unclaimed = !queue.has_handler && !subscription.keeps_unknown_types;
-            self.route(queue).is_some() || is_unclaimed
-        });
-        Ok(queues)
+    /// Lists the queues whose events this release handles or skips, and reports the others. An event
+    /// that is skipped must still be processed, or its successors would wait for ever.
+    async fn queues(&mut self) -> sqlx::Result<Vec<Queue>> {
+        let processor = &self.processor;
+        let list = parked_store::list(processor.db(), processor.consumer());
+        let (left, own): (Vec<_>, _) = with_db_timeout(list)
+            .await?
+            .into_iter()
+            .partition(|queue| self.must_wait(queue));
+        self.unhandled
+            .update(processor.consumer(), processor.handlers(), &left);
+        Ok(own)
+    }
+
+    fn must_wait(&self, queue: &Queue) -> bool {
+        let Queue {
+            event_type,
+            event_version,
+            known,
+            ..
+        } = queue;
+        match other_filters::filter_of(event_type) {
+            Some(filter) => other_filters::must_wait(&self.processor.subscription, filter, *known),
+            None => event_types::must_wait(
+                self.processor.handlers(),
+                event_type,
+                *event_version,
+                *known,
+            ),
+        }
     }
 
     fn route(&self, queue: &Queue) -> Option<Arc<Route>> {

@@ -17,7 +17,9 @@ use sqlx::types::Json;
 use sqlx::{FromRow, PgConnection, PgPool};
 use uuid::Uuid;
 
+use super::event_types::KnownType;
 use super::inbox::{InFlight, ParkedState, aggregate_query};
+use super::other_filters;
 use crate::db::{begin_indexed, interval, replace_nul};
 use crate::event::{Envelope, WireMessage};
 
@@ -28,24 +30,44 @@ pub enum ParkedReason {
     /// The event waits for an earlier event of its aggregate.
     Gap,
     /// The event is the next one of its aggregate and has never failed. For example, its
-    /// predecessor has just taken effect, or its handler is paused.
+    /// predecessor has just taken effect, or its handler is paused or missing.
     Ready,
     /// The event has failed, and waits for its next attempt.
     Retry,
 }
 
-/// Parks an event, or updates the row of an event that is parked already. With a `delay`, the event
-/// is due after that time. Without a `delay`, the event waits until the commit of its predecessor
-/// makes it due. The caller must have locked the event's aggregate.
+/// What a parked event waits for.
+#[derive(Debug, Clone, Copy)]
+pub enum Wait<'a> {
+    /// The event has no due time, until the commit of its predecessor makes it due.
+    Predecessor,
+    /// The event is due after this time. If the event has just failed, this also has the error.
+    Delay(Duration, Option<&'a str>),
+    /// The event is due, but only a release with a handler for it claims from its queue.
+    Handler,
+    /// The same for a release with this subject filter.
+    Filter(&'a str),
+}
+
+/// Parks an event, or updates the row of an event that is parked already. The caller must have locked
+/// the event's aggregate.
 pub async fn park(
     tx: &mut PgConnection,
     consumer: &str,
     in_flight: &InFlight,
     state: ParkedState,
-    delay: Option<Duration>,
-    error: Option<&str>,
+    wait: Wait<'_>,
 ) -> sqlx::Result<ParkedReason> {
     let InFlight { message, event, .. } = in_flight;
+    let (delay, error) = match wait {
+        Wait::Predecessor => (None, None),
+        Wait::Delay(delay, error) => (Some(delay), error),
+        Wait::Handler | Wait::Filter(_) => (Some(Duration::ZERO), None),
+    };
+    let (event_type, version) = match wait {
+        Wait::Filter(filter) => (other_filters::type_of(filter), other_filters::VERSION),
+        _ => (event.event_type.clone(), event.version),
+    };
     let reason = match delay {
         None => ParkedReason::Gap,
         Some(_) if state.failures == 0 => ParkedReason::Ready,
@@ -54,8 +76,8 @@ pub async fn park(
     aggregate_query(PARK, consumer, event)
         .bind(event.sequence)
         .bind(event.id)
-        .bind(&event.event_type)
-        .bind(i64::from(event.version))
+        .bind(event_type)
+        .bind(i64::from(version))
         .bind(message.stream_sequence)
         .bind(&message.subject)
         .bind(Json(&message.headers))
@@ -97,7 +119,7 @@ const PARK: &str = "
                 WHERE (consumer, source, aggregate_type) = ($1, $2, $3)
             ))
     ON CONFLICT (consumer, event_id) DO UPDATE
-    SET reason = $13, event_version = $8, is_predecessor_missing = excluded.is_predecessor_missing,
+    SET reason = $13, event_type = $7, event_version = $8, is_predecessor_missing = excluded.is_predecessor_missing,
         attempts = greatest(stored.attempts, $14), failures = greatest(stored.failures, $15),
         next_attempt_at = now() + $16, scheduled_at = now(), lease_id = NULL,
         parked_at = least(stored.parked_at, now()), last_error = coalesce($17, stored.last_error)";
@@ -169,8 +191,8 @@ pub struct Queue {
     pub due: usize,
     /// The time until the queue's first event is due, at most one hour. 0 if an event is due now.
     pub due_in_seconds: f64,
-    /// Some running release has a handler for this type and version.
-    pub has_handler: bool,
+    #[sqlx(flatten)]
+    pub known: KnownType,
 }
 
 /// Lists the queues that are not empty, beginning with those that have the fewest failures.
@@ -229,7 +251,8 @@ const LIST: &str = "
                AS due_in_seconds,
            EXISTS (
                SELECT FROM inbox_subscriptions WHERE consumer = $1 AND event_type || ' v' || event_version = ANY (handlers)
-           ) AS has_handler
+           ) AS has_handler,
+           (SELECT is_ignored FROM inbox_event_types WHERE consumer = $1 AND event_type = heads.event_type)
     FROM heads
     ORDER BY failures, next_attempt_at";
 

@@ -15,7 +15,7 @@ use super::commit::{Committer, INBOX_LOCK_TIMEOUT};
 use super::counters::{count_outcome, count_parked};
 use super::inbox::{self, InFlight, ParkedState, Verdict};
 use super::ordering::WaitingLines;
-use super::parked_store::{self, ParkedReason};
+use super::parked_store::{self, ParkedReason, Wait};
 use super::step::{ConsumerError, Obstacle, Outcome, Step};
 use super::subscription::Subscription;
 use super::{aggregate_batch, dead_letters};
@@ -61,7 +61,13 @@ impl Parking {
             .ok_or(ConsumerError::Stopped)?;
         // Another instance may have claimed the event by now. Parking the event again would end that
         // instance's lease, and a third call could start while the second one runs.
-        let would_park = matches!(obstacle, Obstacle::Retry { .. } | Obstacle::Postpone(_));
+        let would_park = matches!(
+            obstacle,
+            Obstacle::Retry { .. }
+                | Obstacle::Postpone(_)
+                | Obstacle::NoHandler
+                | Obstacle::OtherFilter(_)
+        );
         if would_park
             && in_flight
                 .lease()
@@ -103,7 +109,7 @@ impl Parking {
         // retry if another instance has applied the event since.
         let obstacle = match inbox::lock(&mut tx, consumer, event).await?.verdict(event) {
             Verdict::Next => obstacle,
-            Verdict::OutOfOrder => return self.park(tx, in_flight, state, None, None).await,
+            Verdict::OutOfOrder => return self.park(tx, in_flight, state, Wait::Predecessor).await,
             Verdict::AlreadyDone(outcome) => {
                 parked_store::delete(&mut tx, consumer, event.id).await?;
                 tx.commit().await?;
@@ -133,31 +139,35 @@ impl Parking {
                     failures: state.failures + 1,
                     ..state
                 };
-                self.park(tx, in_flight, state, Some(delay), Some(&error))
+                self.park(tx, in_flight, state, Wait::Delay(delay, Some(&error)))
                     .await
             }
-            Obstacle::Postpone(delay) => self.park(tx, in_flight, state, Some(delay), None).await,
+            Obstacle::Postpone(delay) => {
+                self.park(tx, in_flight, state, Wait::Delay(delay, None))
+                    .await
+            }
+            Obstacle::NoHandler => self.park(tx, in_flight, state, Wait::Handler).await,
+            Obstacle::OtherFilter(filter) => {
+                self.park(tx, in_flight, state, Wait::Filter(&filter)).await
+            }
             Obstacle::DeadLetter { attempts, reason } => {
                 self.dead_letter(tx, in_flight, attempts, &reason).await
             }
         }
     }
 
-    /// Parks the event and commits. With a `delay`, the event is due after that time. Without a
-    /// `delay`, the event has no due time, and waits until the commit of its predecessor makes it
-    /// due.
+    /// Parks the event and commits.
     async fn park(
         &self,
         mut tx: Transaction,
         in_flight: &InFlight,
         state: ParkedState,
-        delay: Option<Duration>,
-        error: Option<&str>,
+        wait: Wait<'_>,
     ) -> Result<Step, Error> {
         let committer = &*self.committer;
         let consumer = &committer.consumer;
         let event = &in_flight.event;
-        let reason = parked_store::park(&mut tx, consumer, in_flight, state, delay, error).await?;
+        let reason = parked_store::park(&mut tx, consumer, in_flight, state, wait).await?;
         let followers =
             aggregate_batch::park_followers(&mut tx, consumer, event, &self.lines).await?;
         tx.commit().await?;
@@ -168,7 +178,8 @@ impl Parking {
             count_parked(committer, &follower.event, ParkedReason::Gap);
             count_outcome(committer, Outcome::Parked, Some(&follower.event));
         }
-        if delay.is_some() {
+        // Our own loop cannot take an event that waits for anything else.
+        if matches!(wait, Wait::Delay(..)) {
             committer.wake_parked_loop.notify();
         }
         Ok(Step::Done(Outcome::Parked))

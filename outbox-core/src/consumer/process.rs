@@ -27,6 +27,7 @@ use super::database_epoch::{EpochCache, EpochSource};
 use super::handlers::{Handlers, Route};
 use super::inbox::{self, InFlight, InboxState, ParkedClaim, Verdict};
 use super::ordering::WaitingLines;
+use super::other_filters;
 use super::parked_leases::is_overdue;
 use super::parking::Parking;
 use super::policy::{self, FailurePolicy};
@@ -194,10 +195,14 @@ impl Processor {
         if !matches!(verdict, Verdict::Next) {
             return Ok(Step::SetAside(Obstacle::NotNext));
         }
-        // During a deploy, only the other release may have a handler for this event. Park the event
-        // without a delay, so that an instance of that release claims it: see `releases`.
-        if self.handlers().leaves_to_others(event, &state) {
-            return Ok(Step::SetAside(Obstacle::Postpone(Duration::ZERO)));
+        let subject = &in_flight.message.subject;
+        match other_filters::find(self.db(), &self.subscription, subject).await? {
+            Some(other) if other.is_ignored => return Ok(self.pass_over(in_flight).await),
+            Some(other) => return Ok(Step::SetAside(Obstacle::OtherFilter(other.filter))),
+            None => {}
+        }
+        if state.must_wait(self.handlers(), event) {
+            return Ok(Step::SetAside(Obstacle::NoHandler));
         }
         self.aggregate_batches.apply(in_flight, &self.lines).await;
         if let Some(outcome) = in_flight.batch_outcome.get() {
@@ -305,13 +310,12 @@ impl Processor {
         })
     }
 
-    /// Records an event that has no handler. The event has no effect, but the inbox must still
+    /// Records an event that the subscription ignores. The event has no effect, but the inbox must still
     /// count its sequence. Otherwise event 3 of an order would wait for ever behind an event 2 that
     /// this service ignores.
     async fn pass_over(&self, in_flight: &Arc<InFlight>) -> Step {
-        // This event has failed before, so it once had a handler, which a rollback of the release
-        // has removed since. That handler's call may have acted on the other system, so an operator
-        // must decide what becomes of the event.
+        // This event has failed before, so it once had a handler. That handler's call may have acted
+        // on the other system, so an operator must decide what becomes of this one event.
         if in_flight.is_retry() {
             return Step::SetAside(Obstacle::DeadLetter {
                 attempts: in_flight.state().attempts,

@@ -2,23 +2,17 @@
 //! *release* is one version of the service's code.
 //!
 //! During a deploy or a rollback, the instances of two releases share each durable consumer.
-//! Without this table:
-//!
-//! 1. The new release adds a handler for `OrderPaid`.
-//! 2. The broker sends an `OrderPaid` to an old instance.
-//! 3. The old instance has no handler, so it records the event as processed. The new handler never
-//!    sees the event.
-//!
-//! So a release registers its filter and its handlers before it consumes, and an instance parks an
-//! event that only another release can handle. Heartbeats keep a registration alive, and the
-//! registration expires a minute after the last instance of its release has stopped. `outboxctl`
-//! reads the table too.
+//! So a release registers its filter and its handlers before it consumes, and an instance leaves an
+//! event to another release that can handle it. Heartbeats keep a registration alive, and the
+//! registration expires a minute after the last instance of its release has stopped. `event_types`
+//! remembers the handled types beyond that minute. `outboxctl` reads the table too.
 
 use std::time::Duration;
 
 use sqlx::PgPool;
 
-use crate::consumer::{Handlers, Subscription};
+use super::inbox::handler_key;
+use super::{Handlers, Subscription, event_types, other_filters};
 use crate::db::{Timestamp, with_db_timeout};
 use crate::telemetry::health::Health;
 
@@ -42,7 +36,7 @@ impl Registrations {
             .iter()
             .map(|(subscription, handlers)| Declaration {
                 subscription: subscription.clone(),
-                handlers: handlers.keys(),
+                handlers: handler_keys(subscription, handlers),
                 has_external_calls: handlers.has_external_calls(),
             });
         Self {
@@ -73,6 +67,11 @@ impl Registrations {
                 .fetch_one(&self.db)
                 .await?;
         }
+        let declared = self.declarations.iter();
+        let consumers: Vec<_> = declared.map(|own| &*own.subscription.durable).collect();
+        if !consumers.is_empty() {
+            event_types::remember(&self.db, &consumers).await?;
+        }
         if !may_expire_others {
             return Ok(());
         }
@@ -82,7 +81,7 @@ impl Registrations {
             tracing::info!(
                 subscription,
                 ?handlers,
-                "another release has stopped; events no longer wait for the handlers of that release"
+                "another release has stopped, so its registration has ended"
             );
         }
         Ok(())
@@ -102,6 +101,16 @@ impl Registrations {
             };
         }
     }
+}
+
+/// The keys of the handlers, and that of an unordered subscription's filter: see `other_filters`.
+fn handler_keys(subscription: &Subscription, handlers: &Handlers) -> Vec<String> {
+    let mut keys = handlers.keys();
+    if !subscription.is_ordered {
+        let filter = other_filters::type_of(&subscription.filter);
+        keys.push(handler_key(&filter, other_filters::VERSION));
+    }
+    keys
 }
 
 /// Inserts or refreshes a registration. Returns true if this release has sent its heartbeats for a

@@ -27,7 +27,8 @@ pub enum Outcome {
     /// earlier delivery has applied the event. An event that an operator has discarded or erased is
     /// a duplicate too.
     Duplicate,
-    /// The event waits in `parked_events`, for an attempt or for an earlier event of its aggregate.
+    /// The event waits in `parked_events`, for an attempt, for an earlier event of its aggregate, or
+    /// for a release that has a handler for it.
     Parked,
     /// The message is a dead letter: it waits in `dead_letters` for an operator.
     Dead,
@@ -58,9 +59,12 @@ pub enum Obstacle {
         error: String,
     },
     /// The event waits for this long, and no failure is counted. This happens if the handler is
-    /// paused, if only another release has a handler for the event, or if the inbox could not
-    /// record an event that has no handler.
+    /// paused, or if the inbox could not record an event that it skips.
     Postpone(Duration),
+    /// The event waits for a release that has a handler for it: see `event_types`.
+    NoHandler,
+    /// The event waits for a release that has this subject filter: see `other_filters`.
+    OtherFilter(String),
     /// The event needs an operator. For example, the handler has rejected the event or has failed
     /// for the last time, or another event has taken the same sequence.
     DeadLetter { attempts: i32, reason: String },

@@ -10,6 +10,8 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use uuid::Uuid;
 
+use super::handlers::Handlers;
+use crate::config::{ConfigError, ensure};
 use crate::db::{Timestamp, column};
 use crate::event::{AggregateId, StreamSpec};
 use crate::nats::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
@@ -24,7 +26,7 @@ use crate::outbox::Error;
 /// stream.
 ///
 /// Keep the name, even if you rename your service. The inbox has no rows for a new name, so every
-/// event would take effect again. If you need another name, `docs/subscriptions.md` has the steps.
+/// event would take effect again, and the runtime refuses to start: see [`beside`](Self::beside).
 ///
 /// # Examples
 ///
@@ -53,9 +55,8 @@ pub struct Subscription {
     pub(crate) is_ordered: bool,
     pub(crate) start: Start,
     pub(crate) projection_tables: Vec<String>,
-    /// If true, a parked event that has no handler stays parked until a release has a handler for
-    /// it. If false, the event is passed over.
-    pub(crate) keeps_unknown_types: bool,
+    /// The names that [`beside`](Self::beside) has listed.
+    pub(crate) beside: Vec<String>,
 }
 
 /// Where in the stream a new subscription starts. A subscription that has run before resumes where
@@ -118,7 +119,7 @@ impl Subscription {
             is_ordered: true,
             start: Start::Beginning,
             projection_tables: Vec::new(),
-            keeps_unknown_types: false,
+            beside: Vec::new(),
         }
     }
 
@@ -155,6 +156,19 @@ impl Subscription {
     #[must_use]
     pub fn starting_at(self, start: Start) -> Self {
         Self { start, ..self }
+    }
+
+    /// Says that you want this subscription although your database has also consumed the stream under
+    /// these `names`. They may belong to another program, or to a subscription that this one replaces.
+    ///
+    /// Without this, the runtime refuses the first start of such a subscription, because it looks like
+    /// a rename, after which every event would take effect a second time. You need not list the other
+    /// subscriptions of the same release, and a projection whose tables are empty needs no list.
+    #[must_use]
+    pub fn beside(mut self, names: &[&str]) -> Self {
+        self.beside
+            .extend(names.iter().map(|name| (*name).to_owned()));
+        self
     }
 
     /// Declares that `tables` are a *projection*: the handlers derive these tables from the stream
@@ -225,6 +239,13 @@ impl Subscription {
                 }
                 _ => BrokerError::request(error),
             })
+    }
+
+    /// Fails if this subscription cannot run with `handlers`.
+    pub(crate) fn check(&self, handlers: &Handlers) -> Result<(), ConfigError> {
+        handlers.check(&self.durable, self.is_ordered)?;
+        let is_complete = self.projection_tables.is_empty() || self.start == Start::Beginning;
+        ensure(is_complete, "a projection must start at the beginning")
     }
 
     /// The name of this subscription in health reports.

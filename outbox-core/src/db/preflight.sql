@@ -31,14 +31,14 @@ SELECT coalesce(
                             outbox_reconciled_epoch, outbox_retention_watermark, processed_events, inbox_sequences,
                             inbox_subscriptions, inbox_starts, inbox_timeouts, inbox_rebuilds, inbox_gaps, parked_events,
                             dead_letters, operator_actions, data_loss_incidents, stream_checkpoints, recovered_events,
-                            inbox_epochs}')
+                            inbox_epochs, inbox_event_types}')
        AND NOT EXISTS (
            SELECT FROM pg_class record WHERE record.relname = '_outbox_migrations' AND record.relnamespace = pg_class.relnamespace
        )
      LIMIT 1),
     (SELECT format('row-level security could hide rows of %s: disable it on this table', name)
      FROM unnest('{outbox_events, outbox_deliveries, outbox_sequences, processed_events, inbox_sequences, parked_events,
-                   dead_letters, inbox_timeouts, recovered_events}'::text[]) AS name
+                   dead_letters, inbox_timeouts, recovered_events, inbox_event_types}'::text[]) AS name
      WHERE row_security_active(to_regclass(name))
      LIMIT 1)
 )

@@ -24,6 +24,8 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// Older transactions are logged.
 const OLD_TRANSACTION_SECONDS: f64 = 300.0;
 
+const GAP_LOG_INTERVAL: Duration = Duration::from_secs(60);
+
 /// Counts the waiting events in the outbox and the inbox of one service.
 #[derive(Debug)]
 pub struct Gauges {
@@ -31,7 +33,9 @@ pub struct Gauges {
     pools: Vec<(&'static str, PgPool)>,
     consumers: Vec<(Broker, Subscription)>,
     inboxes: Vec<String>,
+    counts_timeouts: bool,
     oldest: Mutex<Option<Watched>>,
+    gaps_logged_at: Mutex<Option<Instant>>,
 }
 
 /// The oldest transaction of the last sample.
@@ -50,7 +54,9 @@ impl Gauges {
             pools: Vec::new(),
             consumers: Vec::new(),
             inboxes: Vec::new(),
+            counts_timeouts: false,
             oldest: Mutex::new(None),
+            gaps_logged_at: Mutex::new(None),
         }
     }
 
@@ -71,6 +77,14 @@ impl Gauges {
     pub(crate) fn with_inbox(mut self, consumer: &str) -> Self {
         self.inboxes.push(consumer.to_owned());
         self
+    }
+
+    /// Counts the overdue timeouts too.
+    pub(crate) fn with_timeouts(self) -> Self {
+        Self {
+            counts_timeouts: true,
+            ..self
+        }
     }
 
     /// Updates the gauges once. Those of an unreachable broker keep their values.
@@ -108,6 +122,12 @@ impl Gauges {
                 .set(incidents.get(kind).copied().unwrap_or_default() as f64);
         }
         self.report_old_transaction().await?;
+        if self.counts_timeouts {
+            let overdue: i64 = sqlx::query_scalar(COUNT_OVERDUE_TIMEOUTS)
+                .fetch_one(&self.db)
+                .await?;
+            metrics::gauge!(metric::OVERDUE_TIMEOUTS).set(overdue as f64);
+        }
         if !self.inboxes.is_empty() {
             self.count_inbox().await?;
         }
@@ -120,6 +140,9 @@ impl Gauges {
             .bind(ParkedReason::VARIANTS)
             .fetch_all(&self.db)
             .await?;
+        let has_gaps = counts
+            .iter()
+            .any(|(what, count)| what == "missing" && *count > 0);
         for (what, count) in counts {
             let gauge = match &*what {
                 "missing" => metrics::gauge!(metric::GAPS),
@@ -128,6 +151,29 @@ impl Gauges {
             };
             gauge.set(count as f64);
         }
+        if has_gaps {
+            self.log_gaps().await?;
+        }
+        Ok(())
+    }
+
+    /// Logs the oldest gaps once a minute, for a team that has a log but no alerts.
+    async fn log_gaps(&self) -> sqlx::Result<()> {
+        if lock(&self.gaps_logged_at).is_some_and(|at| at.elapsed() < GAP_LOG_INTERVAL) {
+            return Ok(());
+        }
+        let query = sqlx::query_as(OLDEST_GAPS).bind(&self.inboxes);
+        let gaps: Vec<(String, String, String, i64)> = query.fetch_all(&self.db).await?;
+        for (subscription, aggregate_type, aggregate_id, sequence) in gaps {
+            tracing::warn!(
+                subscription,
+                aggregate_type,
+                aggregate_id,
+                sequence,
+                "an event waits for an earlier event of its aggregate that has not arrived; see `outboxctl status`"
+            );
+        }
+        *lock(&self.gaps_logged_at) = Some(Instant::now());
         Ok(())
     }
 
@@ -216,6 +262,16 @@ const COUNT_INBOX: &str = "
     SELECT 'missing', count(*) FROM (SELECT FROM inbox_gaps WHERE consumer = ANY ($1) LIMIT 10000) capped
     UNION ALL
     SELECT 'dead', count(*) FROM (SELECT FROM dead_letters WHERE consumer = ANY ($1) LIMIT 10000) capped";
+
+const OLDEST_GAPS: &str = "
+    SELECT consumer, aggregate_type, aggregate_id, aggregate_sequence FROM inbox_gaps
+    WHERE consumer = ANY ($1) ORDER BY parked_at LIMIT 5";
+
+/// A dispatcher clears `payload` when it takes a timeout, which it does within ten seconds.
+const COUNT_OVERDUE_TIMEOUTS: &str = "
+    SELECT count(*) FROM (
+        SELECT FROM inbox_timeouts WHERE payload IS NOT NULL AND due_at < now() - interval '1 minute' ORDER BY due_at LIMIT 10000
+    ) capped";
 
 /// A repaired incident still counts for an hour, so that an alert shows it.
 const COUNT_INCIDENTS: &str = "

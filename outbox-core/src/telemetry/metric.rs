@@ -71,6 +71,8 @@ metrics_table! {
     SNAPSHOT_AGE: Gauge "outbox_snapshot_age_seconds" [] "Age of the oldest transaction that blocks vacuum in this database; 0 if none.";
     PARKED: Gauge "inbox_parked_events" ["reason"] "Events that wait for an earlier one (gap), a first attempt (ready) or a retry. Capped at 10,000 for each subscription.";
     GAPS: Gauge "inbox_gaps" [] "Parked events whose predecessor is missing for no known reason. Capped at 10,000.";
+    UNHANDLED: Gauge "inbox_unhandled_events" ["consumer", "event_type"] "Parked events for which no running release has a handler. Capped at about 100 for each type. After 50 types, further ones are labelled other.";
+    OVERDUE_TIMEOUTS: Gauge "inbox_overdue_timeouts" [] "Timeouts that have been due for over a minute, and that no instance has taken. Capped at 10,000.";
     DEAD_LETTERS: Gauge "inbox_dead_letters" [] "Dead letters, for an operator to retry or discard. Capped at 10,000.";
     PENDING: Gauge "inbox_consumer_pending_messages" ["consumer"] "Messages of the stream not delivered to the consumer yet.";
     ACK_PENDING: Gauge "inbox_consumer_ack_pending_messages" ["consumer"] "Messages delivered and not acknowledged yet.";

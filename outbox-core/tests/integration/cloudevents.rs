@@ -69,7 +69,7 @@ async fn an_extension_reaches_the_handler_or_is_refused_at_append() {
     let consumer = Consumer::new(
         handle.clone(),
         Subscription::new(outbox.name.clone(), "reader"),
-        Handlers::new().on(Store),
+        Handlers::new().on(Store).ignoring(&[]),
         Default::default(),
     );
     consumer
@@ -169,7 +169,7 @@ async fn the_official_sdk_reads_our_events_and_each_of_its_events_takes_effect_o
     );
     let running = Running::start(runtime.with_consumer(
         Subscription::unordered("CRM", "crm.customer.>", "reader"),
-        Handlers::new().on(Store),
+        Handlers::new().on(Store).ignoring(&[]),
     ));
     await_rows(
         &outbox.db,

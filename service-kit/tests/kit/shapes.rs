@@ -68,7 +68,8 @@ async fn take_note(
 
 fn reader(read: UnboundedSender<String>) -> Service {
     let notes = Subscription::new(stream("NOTES"), "reader");
-    Service::new("reader", "1.2.3").with_consumer(notes, |_| Handlers::new().on(Reader(read)))
+    Service::new("reader", "1.2.3")
+        .with_consumer(notes, |_| Handlers::new().on(Reader(read)).ignoring(&[]))
 }
 
 struct Reader(UnboundedSender<String>);
@@ -196,8 +197,9 @@ async fn a_service_may_consume_two_streams() {
     let (reader_config, _, _) = config(&nats).await;
     let (sender, mut read) = unbounded_channel();
     let letters = Subscription::new(stream("LETTERS"), "reader").with_suffix("letters");
-    let reader =
-        reader(sender.clone()).with_consumer(letters, |_| Handlers::new().on(Reader(sender)));
+    let reader = reader(sender.clone()).with_consumer(letters, |_| {
+        Handlers::new().on(Reader(sender)).ignoring(&[])
+    });
     let services = vec![
         (publisher("notes", stream("NOTES")), notes),
         (publisher("letters", stream("LETTERS")), letters_config),
@@ -221,8 +223,9 @@ async fn two_consumers_need_two_durable_names() {
     let (settings, _, _) = config(&nats).await;
     let (sender, _read) = unbounded_channel();
     let letters = Subscription::new(stream("LETTERS"), "reader");
-    let service =
-        reader(sender.clone()).with_consumer(letters, |_| Handlers::new().on(Reader(sender)));
+    let service = reader(sender.clone()).with_consumer(letters, |_| {
+        Handlers::new().on(Reader(sender)).ignoring(&[])
+    });
     let error = service
         .serve(settings)
         .await
@@ -276,7 +279,7 @@ async fn requests_and_handlers_keep_the_planner_settings_of_their_role() {
                 .with_state(state.clone())
         })
         .with_consumer(Subscription::new(stream("NOTES"), "reader"), |_| {
-            Handlers::new().on(in_handler)
+            Handlers::new().on(in_handler).ignoring(&[])
         });
     let check = async {
         wait_until_ready(&admin).await;

@@ -155,7 +155,9 @@ pub async fn open_snapshot(bench: &mut Bench) -> anyhow::Result<()> {
         .execute(&mut snapshot)
         .await?;
 
-    // The relays publish these, and payment-service passes over them.
+    // The relays publish these, and payment-service skips them.
+    let ignore = "INSERT INTO inbox_event_types VALUES ('payment-service', 'ThingHappened', true)";
+    sqlx::query(ignore).execute(&cluster.payments.db).await?;
     insert_events(
         &mut *db.acquire().await?,
         (200_000 / bench.smaller) as i64,

@@ -60,7 +60,7 @@ fn event_count(bench: &Bench) -> u64 {
 }
 
 fn default_handlers() -> Handlers {
-    Handlers::new().on(InsertRow)
+    Handlers::new().on(InsertRow).ignoring(&[])
 }
 
 fn sharing_handlers() -> Handlers {

@@ -80,7 +80,9 @@ pub async fn consume(process: &Process) -> Result<()> {
     config.consumer.backoff = BACKOFF;
     let broker = Broker::connect(&process.broker_url, BILLING).await?;
     let subscription = Subscription::new(process.stream.clone(), BILLING);
-    let handlers = Handlers::new().on::<OrderChanged>(Billing(process.clone()));
+    let handlers = Handlers::new()
+        .on::<OrderChanged>(Billing(process.clone()))
+        .ignoring(&[]);
     Runtime::new(Outbox::new(process.db.clone()), broker, config)
         .with_consumer(subscription, handlers)
         .run(CancellationToken::new())

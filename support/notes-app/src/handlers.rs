@@ -36,6 +36,7 @@ pub fn for_events() -> Handlers {
     let limits = CallLimits::from_timeout(Duration::from_secs(10));
     Handlers::new()
         .on_external(Archive::default(), &limits)
+        .ignoring(&[])
         .with_shared_transactions()
 }
 

@@ -160,7 +160,7 @@ async fn another_event_under_a_known_sequence_is_an_incident_that_status_reports
     let first = crate::support::orders::event_of(&drill.pair, order, "OrderPaid").await;
     crate::support::orders::await_processed(&drill.pair, first).await;
     let other = Uuid::now_v7();
-    crate::support::orders::publish_order_event(&drill.pair, other, order, 2, "1").await;
+    crate::support::orders::publish_order_event(&drill.pair, other, order, 2).await;
     let reason: String = eventually(WAIT_TIMEOUT, "a dead letter", async || {
         let query =
             sqlx::query_scalar("SELECT reason FROM dead_letters WHERE event_id = $1").bind(other);

@@ -156,10 +156,9 @@ async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
         event_of(&pair, order, "OrderCreated").await,
         order,
         1,
-        "1",
     )
     .await;
-    publish_order_event(&pair, Uuid::now_v7(), Uuid::now_v7(), 2, "1").await;
+    publish_order_event(&pair, Uuid::now_v7(), Uuid::now_v7(), 2).await;
     insert_stuck_events(&pair).await;
     let expected_series = [
         r#"outbox_events{state="failed"}"#,

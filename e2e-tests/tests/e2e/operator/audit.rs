@@ -110,7 +110,7 @@ async fn an_audit_compares_a_third_service_or_names_it() {
     );
     tokio::spawn(
         runtime
-            .with_consumer(subscription, Handlers::new().on(Refuse))
+            .with_consumer(subscription, Handlers::new().on(Refuse).ignoring_others())
             .run(CancellationToken::new()),
     );
     let order = paid(&pair).await.id;
@@ -235,7 +235,7 @@ async fn an_audit_finds_each_kind_of_damage() {
     )
     .await;
     let stray = Uuid::now_v7();
-    publish_order_event(&pair, stray, Uuid::now_v7(), 1, "1").await;
+    publish_order_event(&pair, stray, Uuid::now_v7(), 1).await;
 
     sqlx::query("ALTER TABLE payments DROP CONSTRAINT payments_one_per_order")
         .execute(peer)

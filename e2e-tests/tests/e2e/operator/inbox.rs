@@ -11,7 +11,8 @@ use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::orders::{
-    allow_charges, await_processed, event_of, paid, publish_order_event, refuse_charges_of,
+    allow_charges, await_processed, event_of, paid, publish_event, publish_order_event,
+    refuse_charges_of,
 };
 use crate::support::outboxctl::payments_ctl;
 use crate::support::pages::sql_blocks;
@@ -199,12 +200,14 @@ async fn dead_letters_are_resolved_in_order_and_malformed_ones_only_discarded() 
         .unwrap()
         .await
         .unwrap();
-    // Both have an unknown version, and the second waits behind the first.
+    // Both lack a field, and the second waits behind the first.
     let order = Uuid::now_v7();
     let first = Uuid::now_v7();
     let second = Uuid::now_v7();
-    publish_order_event(&pair, second, order, 2, "9").await;
-    publish_order_event(&pair, first, order, 1, "9").await;
+    for (event, sequence) in [(second, 2), (first, 1)] {
+        let payload = serde_json::json!({});
+        publish_event(&pair, "OrderCancelled", event, order, sequence, payload).await;
+    }
     await_dead_letters(&pair, 2).await;
     await_rows(
         &pair.payments_db,
@@ -288,8 +291,8 @@ async fn a_parked_event_behind_missing_events_is_discarded_with_them() {
     let order = Uuid::now_v7();
     let late = Uuid::now_v7();
     let successor = Uuid::now_v7();
-    publish_order_event(&pair, late, order, 3, "1").await;
-    publish_order_event(&pair, successor, order, 4, "1").await;
+    publish_order_event(&pair, late, order, 3).await;
+    publish_order_event(&pair, successor, order, 4).await;
     await_rows(
         &pair.payments_db,
         "SELECT count(*) FROM parked_events",

@@ -53,24 +53,9 @@ pub async fn await_processed(pair: &Pair, event: Uuid) {
 }
 
 /// Publishes a cancellation that order-service knows nothing of.
-pub async fn publish_order_event(
-    pair: &Pair,
-    event: Uuid,
-    order: Uuid,
-    sequence: i64,
-    version: &str,
-) {
+pub async fn publish_order_event(pair: &Pair, event: Uuid, order: Uuid, sequence: i64) {
     let payload = json!({"order_id": order});
-    publish_event(
-        pair,
-        "OrderCancelled",
-        event,
-        order,
-        sequence,
-        version,
-        payload,
-    )
-    .await;
+    publish_event(pair, "OrderCancelled", event, order, sequence, payload).await;
 }
 
 /// Publishes an `OrderCreated` that order-service knows nothing of, as the first event of a new
@@ -78,17 +63,17 @@ pub async fn publish_order_event(
 pub async fn publish_order_created(pair: &Pair, order: Uuid, total: Value) -> Uuid {
     let event = Uuid::now_v7();
     let payload = json!({"order_id": order, "customer_id": Uuid::now_v7(), "total": total});
-    publish_event(pair, "OrderCreated", event, Uuid::now_v7(), 1, "1", payload).await;
+    publish_event(pair, "OrderCreated", event, Uuid::now_v7(), 1, payload).await;
     event
 }
 
-async fn publish_event(
+/// Publishes an event of an order, in version 1.
+pub async fn publish_event(
     pair: &Pair,
     event_type: &str,
     event: Uuid,
     aggregate: Uuid,
     sequence: i64,
-    version: &str,
     payload: Value,
 ) {
     let mut headers = HeaderMap::new();
@@ -100,7 +85,7 @@ async fn publish_event(
         ("ce-subject", &aggregate.to_string()),
         ("ce-sequence", &sequence.to_string()),
         ("ce-aggregatetype", "order"),
-        ("ce-dataschemaversion", version),
+        ("ce-dataschemaversion", "1"),
     ] {
         headers.insert(name, value);
     }

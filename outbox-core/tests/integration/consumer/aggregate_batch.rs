@@ -31,7 +31,10 @@ fn local_consumer(inbox: &Inbox) -> Consumer {
     Consumer::new(
         Outbox::new(inbox.db.clone()),
         inbox.subscription.clone(),
-        Handlers::new().on(Local).with_shared_transactions(),
+        Handlers::new()
+            .on(Local)
+            .ignoring(&[])
+            .with_shared_transactions(),
         ConsumerConfig::default(),
     )
     .unwrap()

@@ -56,10 +56,12 @@ async fn restore(inbox: &Inbox) {
 async fn only_an_event_from_before_a_restore_may_have_unrecorded_calls() {
     let inbox = Inbox::new().await;
     let asker = Asker::default();
-    let handlers = Handlers::new().on_external(
-        asker.clone(),
-        &CallLimits::from_timeout(WAIT_TIMEOUT).with_concurrency(1),
-    );
+    let handlers = Handlers::new()
+        .on_external(
+            asker.clone(),
+            &CallLimits::from_timeout(WAIT_TIMEOUT).with_concurrency(1),
+        )
+        .ignoring(&[]);
     let consumer = TestInbox::new(inbox.db.clone(), handlers).await.unwrap();
     let failing = ThingHappened(json!("fail"));
     consumer.deliver("old", 1, &failing).await.unwrap();

@@ -53,9 +53,8 @@ async fn an_unreadable_message_is_a_whole_dead_letter_and_delays_no_other() {
     let consumer = inbox.consumer();
     let id = Uuid::now_v7();
     let other = || message(Uuid::now_v7(), 1, "apply");
-    let unknown_version = with_header(other(), "ce-dataschemaversion", Some("2"));
     let batch = [
-        unknown_version.clone(),
+        with_header(other(), "ce-aggregatetype", Some("other")),
         WireMessage {
             payload: "{not json".into(),
             ..other()
@@ -81,7 +80,7 @@ async fn an_unreadable_message_is_a_whole_dead_letter_and_delays_no_other() {
         .map(|(reason, _)| reason)
         .collect();
     for expected in [
-        "version 2 of ThingHappened is unknown",
+        "ThingHappened has no handler for the aggregate type other",
         "payload is not a valid ThingHappened",
         "header ce-sequence is missing",
         "header ce-specversion is missing",
@@ -111,7 +110,10 @@ async fn an_unreadable_event_that_an_operator_has_discarded_stays_discarded() {
     let inbox = Inbox::new().await;
     let consumer = inbox.consumer();
     let id = Uuid::now_v7();
-    let unreadable = with_header(message(id, 1, "apply"), "ce-dataschemaversion", Some("2"));
+    let unreadable = WireMessage {
+        payload: "{not json".into(),
+        ..message(id, 1, "apply")
+    };
     assert_eq!(
         consumer
             .deliver(std::slice::from_ref(&unreadable))

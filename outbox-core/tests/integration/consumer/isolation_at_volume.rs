@@ -157,7 +157,9 @@ impl Scenario {
                 .connect_lazy_with(replication(&self.db));
             let broker = broker(Nats::shared().await.unwrap(), "counters").await;
             let limits = CallLimits::from_timeout(Duration::from_millis(500)).with_concurrency(32);
-            let handlers = Handlers::new().on_external(self.dependency.clone(), &limits);
+            let handlers = Handlers::new()
+                .on_external(self.dependency.clone(), &limits)
+                .ignoring(&[]);
             // The test counts calls. If a busy machine delays a renewal until the lease expires,
             // another instance rightly repeats the call. No instance dies, so a long lease is free.
             let mut config = RuntimeConfig::default();

@@ -38,14 +38,14 @@ async fn events_that_come_out_of_order_take_effect_in_order(transactions: Transa
     assert_eq!(inbox.parked(id).await, []);
 }
 
-test_with_both_choices!(an_unknown_type_takes_its_place_in_the_order_and_has_no_effect);
-async fn an_unknown_type_takes_its_place_in_the_order_and_has_no_effect(
+test_with_both_choices!(an_ignored_type_takes_its_place_in_the_order_and_has_no_effect);
+async fn an_ignored_type_takes_its_place_in_the_order_and_has_no_effect(
     transactions: Transactions,
 ) {
     let inbox = Inbox::new().await.with(transactions);
     let id = Uuid::now_v7();
-    let unknown = with_header(message(id, 2, "apply"), "ce-type", Some("SomethingElse"));
-    let batch = [message(id, 1, "apply"), unknown, message(id, 3, "apply")];
+    let ignored = with_header(message(id, 2, "apply"), "ce-type", Some("Ignored"));
+    let batch = [message(id, 1, "apply"), ignored, message(id, 3, "apply")];
     assert_eq!(
         inbox.consumer().deliver(&batch).await.unwrap(),
         [Applied, Applied, Applied]
@@ -219,7 +219,8 @@ async fn aggregates_of_two_types_may_share_a_key() {
     let key = Uuid::now_v7();
     let handlers = Handlers::new()
         .on::<Updated<false>>(Recorder::default())
-        .on::<Updated<true>>(Recorder::default());
+        .on::<Updated<true>>(Recorder::default())
+        .ignoring(&[]);
     let consumer = outbox_core::testing::TestInbox::new(inbox.db.clone(), handlers)
         .await
         .unwrap();

@@ -18,7 +18,7 @@ use crate::support::{Inbox, Running, Transactions};
 
 /// A type that only the new release handles.
 #[derive(Serialize, Deserialize)]
-struct NewType;
+pub struct NewType;
 
 impl DomainEvent for NewType {
     const AGGREGATE: &'static str = "thing";
@@ -27,7 +27,7 @@ impl DomainEvent for NewType {
 
 /// The old release handles version 1 of this type.
 #[derive(Serialize, Deserialize)]
-struct NewVersion;
+pub struct NewVersion;
 
 impl DomainEvent for NewVersion {
     const AGGREGATE: &'static str = "thing";
@@ -35,12 +35,13 @@ impl DomainEvent for NewVersion {
     const VERSION: u32 = 2;
 }
 
-struct Record;
+pub struct Record;
 
 impl<E: Sync> Handler<E> for Record {
     async fn handle(&self, tx: &mut Transaction, event: &Received<E>) -> Result<(), HandlerError> {
-        sqlx::query("INSERT INTO effects (event_id, sequence) VALUES ($1, $2)")
+        sqlx::query("INSERT INTO effects (event_id, aggregate_id, sequence) VALUES ($1, $2, $3)")
             .bind(event.envelope.id)
+            .bind(event.envelope.aggregate.key.parse::<Uuid>().ok())
             .bind(event.envelope.sequence)
             .execute(&mut **tx)
             .await?;
@@ -48,7 +49,7 @@ impl<E: Sync> Handler<E> for Record {
     }
 }
 
-fn new_handlers(inbox: &Inbox) -> Handlers {
+pub fn new_handlers(inbox: &Inbox) -> Handlers {
     inbox
         .handlers()
         .on::<NewType>(Record)
@@ -56,7 +57,7 @@ fn new_handlers(inbox: &Inbox) -> Handlers {
 }
 
 /// Registers the new release, as one of its instances does before it consumes.
-async fn register_new_release(inbox: &Inbox, subscription: &Subscription) {
+pub async fn register_new_release(inbox: &Inbox, subscription: &Subscription) {
     inbox
         .runtime(|_| ())
         .await
@@ -66,7 +67,7 @@ async fn register_new_release(inbox: &Inbox, subscription: &Subscription) {
         .unwrap();
 }
 
-async fn run_new_release(inbox: &Inbox, subscription: &Subscription) -> Running {
+pub async fn run_new_release(inbox: &Inbox, subscription: &Subscription) -> Running {
     Running::start(
         inbox
             .runtime(|_| ())
@@ -75,7 +76,7 @@ async fn run_new_release(inbox: &Inbox, subscription: &Subscription) -> Running 
     )
 }
 
-async fn publish(
+pub async fn publish(
     outbox: &TestOutbox,
     key: Uuid,
     sequence: i64,
@@ -90,18 +91,15 @@ async fn publish(
 }
 
 /// As if the new release had stopped two minutes ago, and the old one had run since.
-async fn expire_new_release(inbox: &Inbox) {
+pub async fn expire_new_release(inbox: &Inbox) {
     let two_minutes_later = "
         UPDATE inbox_subscriptions SET running_since = now() - interval '2 minutes';
         UPDATE inbox_subscriptions SET heartbeat_at = running_since WHERE 'NewType v1' = ANY (handlers)";
+    let old = inbox.runtime(|_| ()).await;
+    let old = old.with_consumer(inbox.subscription.clone(), inbox.handlers());
+    old.register().await.unwrap();
     run(&inbox.db, two_minutes_later).await;
-    inbox
-        .runtime(|_| ())
-        .await
-        .with_consumer(inbox.subscription.clone(), inbox.handlers())
-        .register()
-        .await
-        .unwrap();
+    old.register().await.unwrap();
 }
 
 #[tokio::test]
@@ -200,7 +198,7 @@ async fn an_old_instance_neither_drops_the_messages_of_another_filter_nor_narrow
     publish(&outbox, Uuid::now_v7(), 1, &NewType).await;
     await_rows(
         &inbox.db,
-        "SELECT event_type, reason FROM parked_events",
+        "SELECT headers ->> 'ce-type', reason FROM parked_events",
         &["NewType,ready"],
     )
     .await;
@@ -220,7 +218,8 @@ async fn an_old_instance_keeps_the_registrations_of_the_new_release_and_takes_no
         &inbox.subscription.clone().projecting_to(&["effects"]),
     )
     .await;
-    register_new_release(&inbox, &inbox.subscription.clone().with_suffix("new")).await;
+    let second = inbox.subscription.clone().with_suffix("new");
+    register_new_release(&inbox, &second.beside(&["test-service"])).await;
     // After an outage of the database, all heartbeats are old.
     let outage = "UPDATE inbox_subscriptions SET running_since = now() - interval '1 day', heartbeat_at = now() - interval '1 hour'";
     for _ in 0..2 {
@@ -263,38 +262,4 @@ async fn an_old_instance_keeps_the_registrations_of_the_new_release_and_takes_no
 
     expire_new_release(&inbox).await;
     await_rows(&inbox.db, registered, &["test-service,{}"]).await;
-}
-
-#[tokio::test]
-async fn after_a_rollback_new_types_hold_back_nothing_and_a_failed_one_is_a_dead_letter() {
-    let outbox = TestOutbox::new().await;
-    let inbox = Inbox::subscribed_to(&outbox).await;
-    let [failed, untried] = [(); 2].map(|()| Uuid::now_v7());
-    run(&inbox.db, "ALTER TABLE effects RENAME TO away").await;
-    let new = run_new_release(&inbox, &inbox.subscription).await;
-    publish(&outbox, failed, 1, &NewType).await;
-    await_rows(&inbox.db, "SELECT reason FROM parked_events", &["retry"]).await;
-    new.stop().await;
-    run(&inbox.db, "ALTER TABLE away RENAME TO effects").await;
-
-    let old = inbox.run(|_| ()).await;
-    outbox.append_payload(untried, 2, json!("apply")).await;
-    publish(&outbox, untried, 1, &NewType).await;
-    await_rows(
-        &inbox.db,
-        "SELECT reason FROM parked_events ORDER BY 1",
-        &["gap", "ready", "retry"],
-    )
-    .await;
-    assert_eq!(inbox.calls(), 0);
-
-    expire_new_release(&inbox).await;
-    inbox.await_effects_of(untried, &[2]).await;
-    await_rows(
-        &inbox.db,
-        "SELECT reason FROM dead_letters",
-        &[r#""no running release has a handler for NewType""#],
-    )
-    .await;
-    old.stop().await;
 }

@@ -36,7 +36,13 @@ fn application_pool(inbox: &Inbox, connections: u32, statement_timeout: &str) ->
 fn consumer(inbox: &Inbox, db: &PgPool, handlers: Handlers) -> Consumer {
     let outbox = Outbox::new(db.clone());
     let subscription = inbox.subscription.clone();
-    Consumer::new(outbox, subscription, handlers, ConsumerConfig::default()).unwrap()
+    Consumer::new(
+        outbox,
+        subscription,
+        handlers.ignoring(&[]),
+        ConsumerConfig::default(),
+    )
+    .unwrap()
 }
 
 #[tokio::test]

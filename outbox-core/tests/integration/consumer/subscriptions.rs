@@ -73,7 +73,7 @@ fn consumer(db: &PgPool, subscription: &Subscription, handler: &'static str) -> 
     Consumer::new(
         outbox_core::Outbox::new(db.clone()),
         subscription.clone(),
-        Handlers::new().on(RecordText(handler)),
+        Handlers::new().on(RecordText(handler)).ignoring(&[]),
         ConsumerConfig::default(),
     )
     .unwrap()
@@ -297,7 +297,8 @@ async fn missing_history_is_an_incident_only_for_a_subscription_that_needs_it() 
     running.stop().await;
 
     let start = Start::At(stream.get_raw_message(3).await.unwrap().time);
-    inbox.subscription = inbox.subscription.with_suffix("late").starting_at(start);
+    let late = inbox.subscription.with_suffix("late").starting_at(start);
+    inbox.subscription = late.beside(&["test-service"]);
     let running = inbox.run(|_| ()).await;
     inbox.await_effects(&["3"]).await;
     await_rows(&inbox.db, incidents, &expected).await;

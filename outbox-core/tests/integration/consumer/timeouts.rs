@@ -488,8 +488,13 @@ async fn two_timeouts_may_share_a_type_only_as_versions_of_one_timeout() {
 async fn only_an_ordered_subscription_may_have_one_type_and_version_for_two_aggregate_types() {
     let inbox = Inbox::new().await;
     let outbox = Outbox::new(inbox.db.clone());
-    let consumer = |subscription, handlers| {
-        Consumer::new(outbox.clone(), subscription, handlers, quick(|_| ()))
+    let consumer = |subscription, handlers: Handlers| {
+        Consumer::new(
+            outbox.clone(),
+            subscription,
+            handlers.ignoring(&[]),
+            quick(|_| ()),
+        )
     };
     let unordered = || Subscription::unordered("SHOP", ">", "test-service");
 

@@ -77,7 +77,12 @@ impl Handler<SqlAndAppend> for RunSql {
 }
 
 pub fn handlers(transactions: Transactions) -> Handlers {
-    transactions.apply_to(Handlers::new().on::<Sql>(RunSql).on::<SqlAndAppend>(RunSql))
+    transactions.apply_to(
+        Handlers::new()
+            .on::<Sql>(RunSql)
+            .on::<SqlAndAppend>(RunSql)
+            .ignoring(&["ThingHappened"]),
+    )
 }
 
 pub fn event(key: impl ToString, sequence: i64, data: impl DomainEvent + Serialize) -> WireMessage {

@@ -98,7 +98,7 @@ impl Handler<WithPrice> for Books {
 }
 
 fn knows_1() -> Handlers {
-    Handlers::new().on::<WithTotal>(Books)
+    Handlers::new().on::<WithTotal>(Books).ignoring(&[])
 }
 
 fn knows_1_and_2() -> Handlers {
@@ -185,7 +185,7 @@ async fn the_new_version_alone_is_kept_for_a_reader_that_is_too_old() {
     .await;
     assert_eq!(
         consume(&outbox, knows_1).await,
-        (vec![Outcome::Dead], vec![])
+        (vec![Outcome::Parked], vec![])
     );
     assert_eq!(
         consume(&outbox, knows_1_and_2).await,

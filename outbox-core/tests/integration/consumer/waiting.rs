@@ -329,7 +329,7 @@ async fn a_paused_handler_gets_no_call_and_holds_back_no_other_type() {
     let other_type = with_header(
         message(Uuid::now_v7(), 1, "apply"),
         "ce-type",
-        Some("Other"),
+        Some("Ignored"),
     );
     assert_eq!(consumer.deliver(&[other_type]).await.unwrap(), [Applied]);
 

@@ -138,7 +138,9 @@ impl Service {
     }
 
     async fn reserve_by_message(&self, key: &str) {
-        let handlers = Handlers::new().on::<ThingHappened>(Reservations);
+        let handlers = Handlers::new()
+            .on::<ThingHappened>(Reservations)
+            .ignoring(&[]);
         let inbox = TestInbox::new(self.fixture.db.clone(), handlers)
             .await
             .unwrap();

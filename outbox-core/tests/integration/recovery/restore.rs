@@ -148,7 +148,7 @@ test_with_both_choices!(a_handler_never_publishes_a_change_twice_after_a_restore
 async fn a_handler_never_publishes_a_change_twice_after_a_restore(transactions: Transactions) {
     let outbox = TestOutbox::new().await;
     let handle = outbox_core::Outbox::new(outbox.db.clone());
-    let handlers = transactions.apply_to(Handlers::new().on(Echo));
+    let handlers = transactions.apply_to(Handlers::new().on(Echo).ignoring(&[]));
     let inbox = TestInbox::new(outbox.db.clone(), handlers).await.unwrap();
     let deliver = async |key| {
         inbox

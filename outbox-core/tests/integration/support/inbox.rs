@@ -89,7 +89,9 @@ impl Inbox {
     }
 
     pub fn handlers(&self) -> Handlers {
-        let handlers = Handlers::new().on_external(self.handler.clone(), &self.limits);
+        let handlers = Handlers::new()
+            .on_external(self.handler.clone(), &self.limits)
+            .ignoring(&["Ignored"]);
         self.transactions.apply_to(handlers)
     }
 

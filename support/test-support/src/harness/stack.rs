@@ -48,7 +48,9 @@ const WAITING_WORK: &str = "
     SELECT format('the timeout %s is due, but has no handler: register one with with_timeouts', event_type)
     FROM inbox_timeouts WHERE payload IS NOT NULL AND due_at <= now()
     UNION
-    SELECT format('%s is parked after %s failed tries (%s)', event_type, failures, coalesce(last_error, reason)) FROM parked_events
+    SELECT CASE WHEN reason = 'ready' THEN format('%s is parked: check that its version %s has a handler, or is ignored', event_type, event_version)
+                ELSE format('%s is parked after %s failed tries (%s)', event_type, failures, coalesce(last_error, reason)) END
+    FROM parked_events
     UNION
     SELECT format('an event of %s is not published (%s)', aggregate_type, coalesce(last_error, 'no error'))
     FROM outbox_deliveries WHERE published_at IS NULL";
@@ -306,7 +308,7 @@ impl Stack {
         Ok(())
     }
 
-    /// Adds to the error of a failed run that events had no handler, if any had none. That is no
+    /// Adds to the error of a failed run that events were skipped, if any were. That is no
     /// error by itself, because a service may ignore a type of event.
     pub(super) async fn mention_skipped_events(&self, error: anyhow::Error) -> anyhow::Error {
         let sql = "SELECT format('%s has skipped event %s of %s %s', consumer, aggregate_sequence, aggregate_type, aggregate_id)
@@ -315,7 +317,9 @@ impl Stack {
             .fetch_one(&self.db)
             .await
         {
-            Ok(skipped) => error.context(format!("{skipped}, because its type has no handler")),
+            Ok(skipped) => {
+                error.context(format!("{skipped}, because its handlers ignore that type"))
+            }
             Err(_) => error,
         }
     }

@@ -1,0 +1,79 @@
+//! A subscription that looks renamed does not start.
+
+use outbox_core::{SetupError, Start, Subscription};
+use serde_json::json;
+use test_support::await_rows;
+use test_support::things::{TestOutbox, ThingHappened, run};
+use uuid::Uuid;
+
+use super::releases::publish;
+use crate::support::Inbox;
+
+/// An inbox that has applied one event as `test-service`.
+async fn inbox_in_use(outbox: &TestOutbox) -> Inbox {
+    let inbox = Inbox::subscribed_to(outbox).await;
+    publish(outbox, Uuid::now_v7(), 1, &ThingHappened(json!("apply"))).await;
+    let running = inbox.run(|_| ()).await;
+    inbox.await_effects(&["1"]).await;
+    await_rows(
+        &inbox.db,
+        "SELECT count(*) > 0 FROM stream_checkpoints",
+        &["t"],
+    )
+    .await;
+    running.stop().await;
+    inbox
+}
+
+async fn start(inbox: &Inbox, subscriptions: &[Subscription]) -> Result<(), SetupError> {
+    let mut runtime = inbox.runtime(|_| ()).await;
+    for subscription in subscriptions {
+        runtime = runtime.with_consumer(subscription.clone(), inbox.handlers());
+    }
+    runtime.register().await
+}
+
+#[tokio::test]
+async fn a_renamed_subscription_is_refused_whatever_its_start() {
+    let outbox = TestOutbox::new().await;
+    let inbox = inbox_in_use(&outbox).await;
+    let renamed = || Subscription::new(outbox.name.clone(), "renamed");
+    // First beside the old release, and then long after that has stopped.
+    for _ in 0..2 {
+        for subscription in [
+            renamed(),
+            renamed().starting_at(Start::Beginning),
+            renamed().starting_at(Start::Now),
+            renamed().projecting_to(&["effects"]),
+            renamed().beside(&["an-older-name"]),
+        ] {
+            let error = start(&inbox, &[subscription]).await.unwrap_err();
+            let line = r#"add .beside(&["test-service"])"#;
+            assert!(error.to_string().contains(line), "{error}");
+        }
+        run(&inbox.db, "DELETE FROM inbox_subscriptions").await;
+    }
+}
+
+#[tokio::test]
+async fn a_second_subscription_a_new_projection_and_a_second_program_start() {
+    let outbox = TestOutbox::new().await;
+    let inbox = inbox_in_use(&outbox).await;
+    let named = |name| Subscription::new(outbox.name.clone(), name);
+
+    start(&inbox, &[named("test-service"), named("second")])
+        .await
+        .unwrap();
+    let program = named("program").beside(&["test-service", "second"]);
+    start(&inbox, &[program]).await.unwrap();
+    run(&inbox.db, r#"CREATE TABLE "Totals" (total int)"#).await;
+    let projection = named("totals").projecting_to(&[r#"public."Totals""#]);
+    start(&inbox, &[projection]).await.unwrap();
+    let elsewhere = Subscription::unordered("CRM", ">", "crm");
+    start(&inbox, &[elsewhere]).await.unwrap();
+
+    // A name that has run before needs no list.
+    for name in ["test-service", "program"] {
+        start(&inbox, &[named(name)]).await.unwrap();
+    }
+}
