@@ -7,8 +7,8 @@ use futures::FutureExt;
 use outbox_core::admin::InboxTable;
 
 use crate::commands::{
-    audit, erase, inbox, incidents, list, purge, rebuild, release, replay, republish, requeue,
-    serve, show, status, timeouts,
+    audit, erase, ignore, inbox, incidents, list, purge, rebuild, release, replay, republish,
+    requeue, serve, show, status, timeouts,
 };
 use crate::connection::ConnectionArgs;
 use crate::error::Error;
@@ -65,6 +65,7 @@ enum ServiceCommand {
     /// Inspect, retry or discard parked events.
     #[command(subcommand)]
     Parked(inbox::InboxCommand),
+    Ignore(ignore::IgnoreArgs),
     /// List or cancel scheduled timeouts.
     #[command(subcommand)]
     Timeouts(timeouts::TimeoutsCommand),
@@ -111,6 +112,7 @@ async fn dispatch(command: ServiceCommand, connection: &ConnectionArgs) -> Resul
             command.run(operator, InboxTable::DeadLetters).boxed()
         }
         ServiceCommand::Parked(command) => command.run(operator, InboxTable::Parked).boxed(),
+        ServiceCommand::Ignore(args) => args.run(operator).boxed(),
         ServiceCommand::Timeouts(command) => command.run(operator).boxed(),
         ServiceCommand::Audit(args) => args.run(connection.all_databases()?, broker).boxed(),
         ServiceCommand::Republish(args) => args.run(operator, peer.as_ref(), broker).boxed(),

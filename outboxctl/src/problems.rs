@@ -1,6 +1,6 @@
 //! Finds the problems in a status.
 
-use outbox_core::admin::{ConsumerStatus, Gap, Incident, ParkedCount, Status};
+use outbox_core::admin::{ConsumerStatus, Gap, Incident, ParkedCount, Status, Unhandled};
 
 use crate::format::{counted, duration, events, url};
 
@@ -126,8 +126,22 @@ pub fn problems<'a>(
             ),
         );
     }
+    for unhandled in &status.unhandled {
+        let filter = [
+            ("service", service),
+            ("subscription", &unhandled.consumer),
+            ("type", &unhandled.event_type),
+        ];
+        add(describe_unhandled(unhandled), url("/parked", &filter));
+    }
     for parked in &status.parked {
-        if let Some(text) = describe_parked(parked) {
+        let unhandled = status
+            .unhandled
+            .iter()
+            .filter(|own| own.consumer == parked.consumer);
+        let is_explained =
+            parked.reason == "ready" && parked.events <= unhandled.map(|own| own.events).sum();
+        if let Some(text) = describe_parked(parked).filter(|_| !is_explained) {
             add(
                 format!("{text}: outboxctl parked list"),
                 list("/parked", "subscription", &parked.consumer),
@@ -208,8 +222,30 @@ fn describe_gap(gap: &Gap) -> String {
     };
     let service = source.trim_start_matches('/');
     format!(
-        "{missing} missing in {consumer}; with the database of {service}: outboxctl replay --aggregate {}",
+        "{missing} missing in {consumer}. If {service} has skipped a sequence, see docs/runbook.md#inboxeventsmissing. \
+         Otherwise, with the database of {service}: outboxctl replay --aggregate {}",
         shell_word(&format!("{aggregate_type}/{aggregate_id}"))
+    )
+}
+
+fn describe_unhandled(unhandled: &Unhandled) -> String {
+    let Unhandled {
+        consumer,
+        event_type,
+        event_version,
+        ..
+    } = unhandled;
+    let waiting = format!(
+        "no running release of {consumer} handles {event_type} in version {event_version}, which holds up {}",
+        events(unhandled.events)
+    );
+    if unhandled.has_other_version {
+        return format!("{waiting}: deploy a handler for that version");
+    }
+    format!(
+        "{waiting}: deploy a handler, or skip the type for good: outboxctl ignore {} --subscription {}",
+        shell_word(event_type),
+        shell_word(consumer)
     )
 }
 

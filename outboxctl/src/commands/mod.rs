@@ -3,6 +3,7 @@
 mod args;
 pub mod audit;
 pub mod erase;
+pub mod ignore;
 pub mod inbox;
 pub mod incidents;
 pub mod list;

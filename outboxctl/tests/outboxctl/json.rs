@@ -162,6 +162,7 @@ async fn every_command_keeps_its_fields_and_its_exit_code() {
         "dead-letters retry --all", // refused, because the message has no headers
         "parked list",
         "parked discard --all",
+        "ignore ThingHappened --subscription ledger",
         "timeouts list",
         "timeouts cancel --aggregate 42",
         "audit",

@@ -111,8 +111,10 @@ impl Fixture {
         let health = outbox_core::telemetry::Health::default();
         let outbox =
             Outbox::new(self.inbox.clone()).with_telemetry(health.clone(), Default::default());
-        let runtime = Runtime::new(outbox, broker, RuntimeConfig::default())
-            .with_consumer(self.subscription.clone(), Handlers::new().on(Ledger));
+        let runtime = Runtime::new(outbox, broker, RuntimeConfig::default()).with_consumer(
+            self.subscription.clone(),
+            Handlers::new().on(Ledger).ignoring_others(),
+        );
         let stop = CancellationToken::new();
         let running = tokio::spawn(runtime.run(stop.clone()));
         meanwhile.await;

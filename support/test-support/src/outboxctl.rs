@@ -252,6 +252,7 @@ pub async fn snapshot(db: &PgPool) -> BTreeMap<&'static str, String> {
         "outbox_deliveries",
         "processed_events",
         "inbox_sequences",
+        "inbox_event_types",
         "parked_events",
         "dead_letters",
         "operator_actions",

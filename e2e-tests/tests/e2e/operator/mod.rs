@@ -11,4 +11,5 @@ mod scheduled_audit;
 mod show;
 mod status;
 mod ui;
+mod unhandled;
 mod write_off;

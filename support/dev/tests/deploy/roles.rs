@@ -116,7 +116,7 @@ const DENIED: [(&str, &str); 10] = [
 ];
 
 /// Each kind of outboxctl's statements.
-const OPERATE: [&str; 19] = [
+const OPERATE: [&str; 20] = [
     "status",
     "audit",
     "incidents list",
@@ -131,6 +131,7 @@ const OPERATE: [&str; 19] = [
     "dead-letters discard --type SampleTaken --yes",
     "parked retry --all --yes",
     "parked discard --all --yes",
+    "ignore SampleLost --subscription template-service --yes",
     "timeouts cancel --type Reminder --yes",
     "incidents resolve outbox_rolled_back --yes",
     "republish --yes",
