@@ -314,6 +314,46 @@ tests:
               summary: "payment-service: events from or to this service are stuck, so customers may have paid for orders that are pending or cancelled"
               runbook_url: docs/runbook.md#ordersstuck
 
+  - name: an event without a handler is named after two minutes, and is critical in payment-service
+    interval: 1m
+    input_series:
+      - { series: 'inbox_unhandled_events{service="payment-service", consumer="c", event_type="OrderCreated", instance="1"}', values: 0 3x6 0x20 }
+      - { series: 'inbox_unhandled_events{service="payment-service", consumer="c", event_type="OrderCreated", instance="2"}', values: 0 3x6 0x20 }
+      - { series: 'inbox_unhandled_events{service="payment-service", consumer="c", event_type="other", instance="1"}', values: 0x20 }
+    alert_rule_test:
+      - { alertname: InboxEventsUnhandled, eval_time: 2m, exp_alerts: [] }
+      - alertname: InboxEventsUnhandled
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { service: payment-service, consumer: c, event_type: OrderCreated, severity: warning }
+            exp_annotations:
+              summary: "payment-service: c has no handler for OrderCreated, so those events and their aggregates wait"
+              runbook_url: docs/runbook.md#inboxeventsunhandled
+      - alertname: OrdersStuck
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { service: payment-service, severity: critical }
+            exp_annotations:
+              summary: "payment-service: events from or to this service are stuck, so customers may have paid for orders that are pending or cancelled"
+              runbook_url: docs/runbook.md#ordersstuck
+      - { alertname: InboxEventsUnhandled, eval_time: 8m, exp_alerts: [] }
+
+  - name: overdue timeouts are counted once for all instances
+    interval: 1m
+    input_series:
+      - { series: 'inbox_overdue_timeouts{service="a", instance="1"}', values: 0 4x4 0x5 }
+      - { series: 'inbox_overdue_timeouts{service="a", instance="2"}', values: 0 4x4 0x5 }
+    alert_rule_test:
+      - { alertname: TimeoutsOverdue, eval_time: 2m, exp_alerts: [] }
+      - alertname: TimeoutsOverdue
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { service: a, severity: warning }
+            exp_annotations:
+              summary: "a: 4 timeouts are overdue, and no instance takes them"
+              runbook_url: docs/runbook.md#timeoutsoverdue
+      - { alertname: TimeoutsOverdue, eval_time: 6m, exp_alerts: [] }
+
   - name: orders are not stuck because a subscription has a new name
     interval: 1m
     input_series:

@@ -259,6 +259,20 @@ impl Fixture {
         await_rows(&self.pair.payments_db, sql, &["2"]).await;
     }
 
+    /// order-service gets a new type of event before its consumer does, and renames a timeout.
+    async fn lack_handlers(&self) {
+        insert(&self.pair.orders_db, 1, 1..=1, "OrderGiftWrapped").await;
+        let renamed = "
+            INSERT INTO inbox_timeouts
+            VALUES ('OldName', '42', gen_random_uuid(), now() - interval '2 minutes', '{\"ce-dataschemaversion\": \"1\"}', '{}')";
+        sqlx::query(renamed)
+            .execute(&self.pair.orders_db)
+            .await
+            .unwrap();
+        self.fires("InboxEventsUnhandled", "payment-service").await;
+        self.fires("TimeoutsOverdue", "order-service").await;
+    }
+
     /// The consumer parks and acknowledges each of these orders, so that the broker shows no lag.
     async fn fail_charges(&self) {
         for _ in 0..150 {
@@ -456,6 +470,7 @@ async fn every_alert_fires_on_its_fault_and_none_fires_without_one() {
     let _idle = fixture.open_idle_transaction().await;
     fixture.insert_stuck_events().await;
     fixture.fires("InboxEventsMissing", "payment-service").await;
+    fixture.lack_handlers().await;
     fixture.decline_charges().await;
     fixture.fail_charges().await;
     fixture.reject_refund().await;
