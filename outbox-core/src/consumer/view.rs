@@ -1,8 +1,11 @@
 //! What the contract tests need to know about the struct into which a handler reads its event.
 
+mod probe;
+
 use std::fmt;
 
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use crate::event::DomainEvent;
 
@@ -16,6 +19,7 @@ pub struct View {
     pub version: u32,
     /// Fails if the struct cannot be deserialised from this payload.
     pub read: Read,
+    probe: probe::Run,
 }
 
 impl View {
@@ -26,7 +30,18 @@ impl View {
             event_type: E::TYPE,
             version: E::VERSION,
             read: |payload| serde_json::from_slice::<E>(payload).map(drop),
+            probe: |probe| drop(E::deserialize(probe)),
         }
+    }
+
+    /// The fields of the struct that reads the JSON object at `path`, each with all the names that
+    /// it accepts. A step of the path is a field's name, a variant's name, a key that a map accepts,
+    /// or any value for the items of a list.
+    ///
+    /// The result is empty if no struct reads that object. It is also empty for `#[serde(flatten)]`
+    /// and for an enum with `tag` or `untagged`, because serde does not reveal their names.
+    pub fn fields_at(&self, path: &[Value]) -> Vec<Vec<&'static str>> {
+        probe::fields_at(self.probe, path)
     }
 }
 
