@@ -1,16 +1,23 @@
 //! One kind of event: an example, and the schema of its type.
 
+use std::collections::HashMap;
+use std::io::ErrorKind;
+
 use outbox_core::{DomainEvent, Envelope, EventContext, StreamSpec, testing};
 use serde_json::{Value, json};
 use utoipa::ToSchema;
 use uuid::uuid;
 
+use super::schema::parts;
 use crate::workspace;
 
 /// A kind of event that a service publishes.
 #[derive(Debug)]
 pub struct Event {
+    /// The name of its schema.
     pub(crate) name: String,
+    /// The struct, with its module.
+    rust_type: &'static str,
     pub(crate) kind: &'static str,
     pub(crate) version: u32,
     pub(crate) aggregate: &'static str,
@@ -27,7 +34,15 @@ pub struct Event {
 impl Event {
     /// Describes the event type of `example`.
     pub fn of<E: serde::Serialize + DomainEvent + ToSchema>(example: &E) -> Self {
-        Self::with_golden(example, golden(E::TYPE, E::VERSION))
+        let golden = golden(E::TYPE, E::VERSION).unwrap_or_else(|| {
+            panic!(
+                "the golden file {} is missing. If this event or version is new, create the file \
+                 with this example. If a release has published it, restore the file.\n{:#}",
+                golden_file(E::TYPE, E::VERSION),
+                json!(example)
+            )
+        });
+        Self::with_golden(example, golden)
     }
 
     pub(crate) fn with_golden<E: serde::Serialize + DomainEvent + ToSchema>(
@@ -46,6 +61,7 @@ impl Event {
         let key = uuid!("0199c0de-0000-7000-8000-000000000001");
         Self {
             name,
+            rust_type: std::any::type_name::<E>(),
             kind: E::TYPE,
             version: E::VERSION,
             aggregate: E::AGGREGATE,
@@ -72,11 +88,49 @@ impl Event {
     pub(crate) fn assert_golden(&self) {
         if let Some(path) = first_difference(&self.payload, &self.golden) {
             panic!(
-                "{} differs from its golden file at '{path}'\n  example: {}\n  golden file: {}",
-                self.kind, self.payload, self.golden
+                "{} differs from its golden file at '{path}'\n  example: {}\n  golden file: {}\n\
+                 If a release has published this event, leave {} as it is: undo the change, or \
+                 give the event a new version. Edit that file only before the event's first release.",
+                self.kind,
+                self.payload,
+                self.golden,
+                golden_file(self.kind, self.version)
             );
         }
     }
+}
+
+/// Fails if consumers could not tell two events apart, or if the document would describe only one of
+/// two structs.
+pub(crate) fn assert_distinct(events: &[Event]) {
+    let mut rust_types = HashMap::new();
+    for event in events {
+        let (kind, version, second) = (event.kind, event.version, event.rust_type);
+        let first = *rust_types.entry((kind, version)).or_insert(second);
+        assert!(
+            first == second,
+            "{first} and {second} both have the TYPE {kind} and the VERSION {version}, so consumers \
+             would take one for the other. Give each event its own TYPE."
+        );
+    }
+    let mut messages = HashMap::new();
+    let mut fields = HashMap::new();
+    for event in events {
+        let first = *messages.entry(&event.name).or_insert(event.rust_type);
+        assert!(first == event.rust_type, "{}", shared_name(&event.name));
+        for (name, schema) in &event.schemas {
+            let second = Vec::from_iter(parts(schema).into_keys());
+            let first = fields.entry(name).or_insert_with(|| second.clone());
+            assert!(*first == second, "{}", shared_name(name));
+        }
+    }
+}
+
+fn shared_name(name: &str) -> String {
+    format!(
+        "two structs have the name {name}, so the contract would describe only one of them. Give \
+         one another name, for example with #[schema(as = ...)]."
+    )
 }
 
 /// Returns the path, such as `/total/amount`, of the first field of `old` that `new` lacks or has
@@ -94,9 +148,17 @@ fn first_difference(new: &Value, old: &Value) -> Option<String> {
     })
 }
 
-pub(crate) fn golden(kind: &str, version: u32) -> Value {
-    let file = format!("docs/contracts/{kind}.v{version}.json");
-    let golden = std::fs::read_to_string(workspace().join(&file))
-        .unwrap_or_else(|error| panic!("{file}: {error}"));
-    serde_json::from_str(&golden).unwrap_or_else(|error| panic!("{file}: {error}"))
+pub(crate) fn golden_file(kind: &str, version: u32) -> String {
+    format!("docs/contracts/{kind}.v{version}.json")
+}
+
+/// The content of a golden file, or `None` if the file does not exist.
+pub(crate) fn golden(kind: &str, version: u32) -> Option<Value> {
+    let file = golden_file(kind, version);
+    let text = match std::fs::read_to_string(workspace().join(&file)) {
+        Ok(text) => text,
+        Err(error) if error.kind() == ErrorKind::NotFound => return None,
+        Err(error) => panic!("{file}: {error}"),
+    };
+    Some(serde_json::from_str(&text).unwrap_or_else(|error| panic!("{file}: {error}")))
 }
