@@ -378,6 +378,8 @@ impl NewService {
                      another repository, copy the service's file NAME.asyncapi.json into that folder"
                 )
             })?;
+            let handled = self.consumes.iter().filter(|(stream, _)| stream == name);
+            let handled: Vec<&str> = handled.map(|(_, event)| event.as_str()).collect();
             let upper = name.to_uppercase();
             let mut stream = Scope::of([
                 ("samples", name.clone()),
@@ -404,10 +406,14 @@ impl NewService {
                     "Subscription::new(stream, SERVICE)",
                     format!("Subscription::new(stream, SERVICE){call}"),
                 ),
+                (
+                    ".ignoring(&[])",
+                    format!(".ignoring(&{:?})", other_types(&contract, &handled)),
+                ),
             ]);
             let mut views = Views::new(&contract);
             let mut events = Vec::new();
-            for (_, event) in self.consumes.iter().filter(|(stream, _)| stream == name) {
+            for event in handled {
                 events.push(consumed(&contract, &mut views, event)?);
             }
             needs_serde_json |= views.needs_serde_json;
@@ -443,6 +449,14 @@ fn report(service: &str, new_files: usize, edits: &[Edit]) {
     print_line!("Test its guarantees on real servers, and run it beside the other services:");
     print_line!("  {CYAN}cargo test --workspace{PLAIN}");
     print_line!("  {CYAN}cargo dev{PLAIN}");
+}
+
+/// The event types of a contract that are not in `handled`. A type with several versions is listed
+/// once.
+fn other_types<'a>(contract: &'a Contract, handled: &[&str]) -> Vec<&'a str> {
+    let published = contract.messages().map(|message| message.event_type);
+    let others: BTreeSet<&str> = published.filter(|name| !handled.contains(name)).collect();
+    others.into_iter().collect()
 }
 
 /// The latest version of an event in its producer's contract.
@@ -604,6 +618,34 @@ fn consumed_event(event: &str) -> anyhow::Result<(String, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The generated handlers of a service that consumes these events of order-service.
+    fn generated_handlers(events: &[&str]) -> String {
+        let consumed = |event: &&str| ("orders".to_owned(), (*event).to_owned());
+        let new = NewService {
+            name: "example".to_owned(),
+            consumes: events.iter().map(consumed).collect(),
+            publishes: Vec::new(),
+            start: Start::Beginning,
+            stream: None,
+        };
+        let files = files(&new.scope("example-service").unwrap()).unwrap();
+        let is_module = |(path, _): &(String, String)| path == "example-service/src/orders.rs";
+        files.into_iter().find(is_module).unwrap().1
+    }
+
+    #[test]
+    fn a_new_service_ignores_exactly_the_published_types_that_it_does_not_handle() {
+        let contract = Contract::of("order-service").unwrap();
+        let published = contract.messages().map(|message| message.event_type);
+        let published = Vec::from_iter(published.collect::<BTreeSet<_>>());
+
+        for count in [1, published.len()] {
+            let (handled, others) = published.split_at(count);
+            let code = generated_handlers(handled);
+            assert!(code.contains(&format!(".ignoring(&{others:?})")), "{code}");
+        }
+    }
 
     #[test]
     fn a_table_and_a_stream_get_the_english_plural() {

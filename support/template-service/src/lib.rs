@@ -29,9 +29,9 @@ use service_kit::{Service, StartError};
 use crate::config::Config;
 
 /// The name of the service, and also of its durable consumer, under which the broker and the
-/// database remember which events the service has handled. Under a new name, every event that the
-/// stream still holds would be applied again. So if you rename the service, keep the old name in
-/// each `Subscription`.
+/// database remember which events the service has handled. If you rename the service, keep the old
+/// name in each `Subscription`. A new name would apply the stream's events again, so the service
+/// refuses to start with one.
 pub const SERVICE: &str = "template-service";
 
 /// Runs the program, which either serves or carries out a command such as `migrate`.

@@ -27,11 +27,15 @@ pub fn subscription() -> Subscription {
 /// Registers one handler for each event type. If a handler must call another system, such as a mail
 /// server, implement `ExternalHandler` and register the handler with `on_external`, so that the
 /// call runs outside the transaction.
+///
+/// `ignoring` lists the types that this service does not need. An event of any other type waits
+/// until a release handles it, and so do the later events of its aggregate.
 pub fn handlers() -> Handlers {
     Handlers::new()
         // dev: for each consumed event
         .on::<SampleTaken>(SamplesHandler)
-    // dev: end
+        // dev: end
+        .ignoring(&[])
 }
 
 struct SamplesHandler;

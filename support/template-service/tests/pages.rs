@@ -41,23 +41,27 @@ pub mod payments {
     //! The handlers for the events of payment-service.
 
     use outbox_core::{
-        DomainEvent, Handler, HandlerError, Handlers, Received, StreamSpec, Subscription,
+        DomainEvent, Handler, HandlerError, Handlers, Received, Start, StreamSpec, Subscription,
         Transaction,
     };
 
-    /// Says which stream to read, and under which name.
+    /// Says which stream to read, under which name, and where to begin.
     pub fn subscription() -> Subscription {
         let stream = StreamSpec {
             name: "PAYMENTS".into(),
             subject_prefix: "payments".into(),
             source: "/payment-service".into(),
         };
-        Subscription::new(stream, "shipping-service").with_suffix("payments")
+        Subscription::new(stream, "shipping-service")
+            .with_suffix("payments")
+            .starting_at(Start::Now)
     }
 
-    /// Registers one handler for each event type.
+    /// Handles or ignores each event type of the stream.
     pub fn handlers() -> Handlers {
-        Handlers::new().on(PaymentsHandler)
+        Handlers::new()
+            .on(PaymentsHandler)
+            .ignoring(&["PaymentDeclined", "PaymentRefunded"])
     }
 
     /// This service's view of the event.
