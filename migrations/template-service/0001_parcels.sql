@@ -34,8 +34,30 @@ $$;
 
 CREATE TRIGGER parcels_are_kept BEFORE DELETE ON parcels FOR EACH ROW EXECUTE FUNCTION parcels_are_kept();
 
--- Tells the audit to compare this table with the outbox, so that the audit finds a change without
--- its event, or an event without its change. The table needs the columns id, version, created_at and
+-- Other services learn of a change only through its event. If your code or an operator set a new status
+-- without one, they would keep the old status for ever, and the audit, which compares versions, would
+-- not notice. Each event raises the version, so a new status under the old version has no event.
+CREATE FUNCTION parcels_change_with_events() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    IF NOT EXISTS (SELECT FROM parcels WHERE id = OLD.id AND version <> OLD.version) THEN
+        RAISE restrict_violation USING
+            MESSAGE = format('the new status of parcel %s has no event: call record after the change', OLD.id),
+            HINT = 'If no other service needs to know, first run SET LOCAL parcels.allow_change_without_event = on.';
+    END IF;
+    RETURN NULL;
+END
+$$;
+
+-- The check waits for the commit, because `record` raises the version after the change. If other
+-- services act on more of your columns, compare those too.
+CREATE CONSTRAINT TRIGGER parcels_change_with_events AFTER UPDATE ON parcels
+DEFERRABLE INITIALLY DEFERRED FOR EACH ROW
+WHEN (NEW.status <> OLD.status AND NEW.version = OLD.version
+      AND current_setting('parcels.allow_change_without_event', true) IS DISTINCT FROM 'on')
+EXECUTE FUNCTION parcels_change_with_events();
+
+-- Tells the audit to compare this table with the outbox, so that the audit finds a version without
+-- its event, or an event without its version. The table needs the columns id, version, created_at and
 -- updated_at. Add a row for each other table whose changes you publish.
 CREATE FUNCTION outboxctl_aggregates()
 RETURNS TABLE (table_name text, aggregate_type text, each_event_once boolean, unique_column text)

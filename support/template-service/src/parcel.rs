@@ -153,8 +153,8 @@ pub(crate) async fn probe(outbox: outbox_core::Outbox) -> Result<(), outbox_core
 }
 
 /// Raises the version of the parcel, and appends `event` to the outbox, from where the relay
-/// publishes the event after the commit. Call this function for each change that other services
-/// must learn of.
+/// publishes the event after the commit. Call this function after each change that other services
+/// must learn of. The database refuses to commit a new status without that call.
 ///
 /// The new version becomes the event's *sequence*, which is the event's position among the events
 /// of this parcel. The `UPDATE` locks the row until the commit, so a transaction that wants to
@@ -162,7 +162,8 @@ pub(crate) async fn probe(outbox: outbox_core::Outbox) -> Result<(), outbox_core
 ///
 /// Raise the version nowhere else, because consumers wait for a skipped sequence for ever. If other
 /// code must raise it, or if your table has no version column, use `Transaction::append_next`,
-/// which assigns the sequence for you.
+/// which assigns the sequence for you. Then adapt the trigger `parcels_change_with_events`, which
+/// takes a new version for the sign of an event.
 pub async fn record<E: outbox_core::DomainEvent + serde::Serialize>(
     tx: &mut Transaction,
     id: Uuid,

@@ -141,6 +141,23 @@ async fn migrated_database() -> PgPool {
     db
 }
 
+/// Begins a transaction, for a test that calls the service's functions itself.
+async fn begin(db: &PgPool) -> outbox_core::Transaction {
+    let outbox = outbox_core::Outbox::new(db.clone());
+    let context = outbox_core::EventContext::new("a-test");
+    outbox.begin(&context).await.unwrap()
+}
+
+/// Creates one parcel as a handler does, and returns its id.
+async fn create_parcel(db: &PgPool) -> Uuid {
+    let id = Uuid::now_v7();
+    let mut tx = begin(db).await;
+    let created = template_service::parcel::create(&mut tx, id, None).await;
+    assert!(created.unwrap());
+    tx.commit().await.unwrap();
+    id
+}
+
 /// The failures in a scenario are short, so test each call to another system like this too.
 mod long_failures {
     use outbox_core::Outcome;
@@ -197,15 +214,28 @@ mod long_failures {
 // dev: if it publishes
 #[tokio::test]
 async fn no_parcel_can_be_deleted() {
-    let outbox = outbox_core::Outbox::new(migrated_database().await);
-    let context = outbox_core::EventContext::new("a-test");
-    let mut tx = outbox.begin(&context).await.unwrap();
-    template_service::parcel::create(&mut tx, Uuid::now_v7(), None)
-        .await
-        .unwrap();
-    let deleted = sqlx::query("DELETE FROM parcels").execute(&mut *tx).await;
+    let db = migrated_database().await;
+    create_parcel(&db).await;
+    let deleted = sqlx::query("DELETE FROM parcels").execute(&db).await;
     let error = deleted.unwrap_err().to_string();
     assert!(error.contains("must not be deleted"), "{error}");
+}
+
+#[tokio::test]
+async fn no_status_changes_without_an_event_unless_the_transaction_says_so() {
+    let db = migrated_database().await;
+    create_parcel(&db).await;
+    let statuses = || sqlx::query_scalar::<_, String>("SELECT status FROM parcels").fetch_all(&db);
+
+    let change = sqlx::raw_sql("UPDATE parcels SET status = 'other'");
+    let error = change.execute(&db).await.unwrap_err().to_string();
+    assert!(error.contains("has no event"), "{error}");
+    assert_eq!(statuses().await.unwrap(), ["new"]);
+
+    let change = "SET LOCAL parcels.allow_change_without_event = on;
+                  UPDATE parcels SET status = 'other'";
+    sqlx::raw_sql(change).execute(&db).await.unwrap();
+    assert_eq!(statuses().await.unwrap(), ["other"]);
 }
 
 mod api {
@@ -255,12 +285,10 @@ mod api {
         use axum::response::IntoResponse;
         use template_service::parcel::{self, ParcelStatus};
 
-        let outbox = outbox_core::Outbox::new(migrated_database().await);
-        let context = outbox_core::EventContext::new("a-test");
-        let mut tx = outbox.begin(&context).await.unwrap();
-        let id = Uuid::now_v7();
+        let db = migrated_database().await;
+        let id = create_parcel(&db).await;
+        let mut tx = begin(&db).await;
         let event = template_service::events::ParcelShipped { parcel_id: id };
-        parcel::create(&mut tx, id, None).await.unwrap();
         parcel::change_status(&mut tx, id, ParcelStatus::Shipped, &event)
             .await
             .unwrap();
@@ -323,9 +351,7 @@ mod handlers {
 
     #[tokio::test]
     async fn an_event_cannot_be_counted_without_its_parcel() {
-        let outbox = outbox_core::Outbox::new(migrated_database().await);
-        let context = outbox_core::EventContext::new("a-test");
-        let mut tx = outbox.begin(&context).await.unwrap();
+        let mut tx = begin(&migrated_database().await).await;
         let result = template_service::parcel::count_event(&mut tx, Uuid::now_v7()).await;
         assert!(
             matches!(result, Err(sqlx::Error::RowNotFound)),
