@@ -4,10 +4,10 @@ CREATE TABLE parcels (
     -- What people call the parcel, such as 'A-1042'. NULL if an event has created the parcel.
     -- With another collation, an update of the operating system could make the unique index miss a duplicate.
     reference       text        COLLATE "C",
-    -- What the other system has decided, such as 'refused'. NULL until the follow-up.
+    -- NULL until the follow-up, then 'asking', and then the decision, such as 'refused'.
     follow_up       text,
-    -- dev: if it publishes
     status          text        NOT NULL DEFAULT 'new',
+    -- dev: if it publishes
     -- Rises by one with every event of the parcel, under the row's lock; the event's
     -- aggregate_sequence.
     version         bigint      NOT NULL DEFAULT 0,

@@ -1,5 +1,5 @@
 //! An example of a timeout and of a call to another system: a day after each parcel was created, the
-//! service asks another system to follow the parcel up.
+//! service asks another system to follow the parcel up, if its status is still `new`.
 //!
 //! If your service needs neither, delete this file, and then the lines that the compiler points to.
 //! The compiler does not point to these, so remove them yourself:
@@ -8,7 +8,7 @@
 //! - the setting `follow_up_url` in `config.rs`, and in the tests `FOLLOW_UP_URL` with its `ThirdParty`;
 //! - the dependencies `reqwest` and `tracing` in `Cargo.toml`, unless your own code uses them.
 //!
-//! Then run `cargo dev sqlx`, which removes this file's statement from `.sqlx`.
+//! Then run `cargo dev sqlx`, which removes this file's statements from `.sqlx`.
 
 use std::time::Duration;
 
@@ -21,6 +21,7 @@ use reqwest::{Client, StatusCode, Url};
 use serde::{Deserialize, Serialize};
 use service_kit::StartError;
 use service_kit::config::secret;
+use sqlx::PgPool;
 use uuid::Uuid;
 
 const DELAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -44,27 +45,40 @@ pub async fn schedule(tx: &mut Transaction, id: Uuid) -> Result<(), outbox_core:
     timeouts::schedule(tx, id, DELAY, &FollowUpDue { parcel_id: id }).await
 }
 
-/// Registers one handler for each type of timeout. Fails if `url_setting` is invalid.
+/// Registers one handler for each type of timeout.
 ///
 /// If you add a second type of timeout, register its handler in the last line of this function,
 /// because the service refuses to start if you call `with_timeouts` twice.
-pub fn handlers(url_setting: Option<String>) -> Result<Handlers, StartError> {
-    let url = url_setting.as_deref().map(read_url).transpose()?;
-    // By default, reqwest follows a redirect with a GET that has no body. If a proxy sent us to its
-    // login page, we would take the 200 of that page for the other system's answer.
-    let mut http = Client::builder().redirect(Policy::none());
-    // A proxy from HTTP_PROXY cannot reach a server on this machine, such as the fake of a test.
-    if let Some("localhost" | "127.0.0.1") = url.as_ref().and_then(Url::host_str) {
-        http = http.no_proxy();
-    }
-    let http = http
-        .build()
-        .map_err(|error| StartError::setting(URL_SETTING, error))?;
-
-    let handler = FollowUpHandler { http, url_setting };
+pub fn handlers(db: PgPool, other_system: OtherSystem) -> Handlers {
+    let handler = FollowUpHandler { db, other_system };
     // Each call may take 10 s, and 16 run at once.
     let limits = CallLimits::from_timeout(Duration::from_secs(10)).with_concurrency(16);
-    Ok(Handlers::new().on_external(handler, &limits))
+    Handlers::new().on_external(handler, &limits)
+}
+
+/// How to reach the system that follows parcels up.
+#[allow(missing_debug_implementations, reason = "it would print the URL")]
+pub struct OtherSystem {
+    http: Client,
+    url_setting: Option<String>,
+}
+
+impl OtherSystem {
+    /// Fails if `url_setting` is invalid.
+    pub fn new(url_setting: Option<String>) -> Result<Self, StartError> {
+        let url = url_setting.as_deref().map(read_url).transpose()?;
+        // By default, reqwest follows a redirect with a GET that has no body. If a proxy sent us to
+        // its login page, we would take the 200 of that page for the other system's answer.
+        let mut http = Client::builder().redirect(Policy::none());
+        // A proxy from HTTP_PROXY cannot reach a server on this machine, such as the fake of a test.
+        if let Some("localhost" | "127.0.0.1") = url.as_ref().and_then(Url::host_str) {
+            http = http.no_proxy();
+        }
+        let http = http
+            .build()
+            .map_err(|error| StartError::setting(URL_SETTING, error))?;
+        Ok(Self { http, url_setting })
+    }
 }
 
 /// Reads the URL, from a file if the setting has the form `file:PATH`. No error quotes the URL.
@@ -77,8 +91,25 @@ fn read_url(setting: &str) -> Result<Url, StartError> {
 }
 
 struct FollowUpHandler {
-    http: Client,
-    url_setting: Option<String>,
+    db: PgPool,
+    other_system: OtherSystem,
+}
+
+impl FollowUpHandler {
+    /// Returns true if the parcel needs its follow-up. A stored timeout does not prove that: after
+    /// a rollback, a release that does not know the timeout changes the status and cancels nothing.
+    ///
+    /// The statement also records that we are asking. Otherwise the other system could act, its
+    /// response could be lost, the status could change, and the retry would never store the decision.
+    async fn claim(&self, timeout: &FollowUpDue) -> Result<bool, HandlerError> {
+        let query = sqlx::query_scalar!(
+            "UPDATE parcels SET follow_up = coalesce(follow_up, CASE WHEN status = 'new' THEN 'asking' END)
+             WHERE id = $1 RETURNING follow_up",
+            timeout.parcel_id
+        );
+        let follow_up = query.fetch_one(&self.db).await?;
+        Ok(follow_up.is_some())
+    }
 }
 
 /// What the other system has decided.
@@ -86,6 +117,7 @@ enum Decision {
     Accepted,
     Refused,
     NotAsked,
+    NotNeeded,
 }
 
 impl ExternalHandler<FollowUpDue> for FollowUpHandler {
@@ -95,17 +127,18 @@ impl ExternalHandler<FollowUpDue> for FollowUpHandler {
     /// committed. The other system recognises the second call by its idempotency key, so the key
     /// must be the same each time.
     async fn call(&self, timeout: &Received<FollowUpDue>) -> Result<Decision, HandlerError> {
-        let Some(setting) = &self.url_setting else {
+        let OtherSystem { http, url_setting } = &self.other_system;
+        let Some(setting) = url_setting else {
             tracing::info!("FOLLOW_UP_URL is not set, so nobody is asked");
             return Ok(Decision::NotAsked);
         };
         // Each call reads the URL again, so that you can replace a key in it without a restart.
         let url = read_url(setting).map_err(|error| HandlerError::Unavailable(error.into()))?;
+        if !self.claim(&timeout.data).await? {
+            return Ok(Decision::NotNeeded);
+        }
         let key = timeout.envelope.id;
-        let request = self
-            .http
-            .post(url)
-            .header("Idempotency-Key", key.to_string());
+        let request = http.post(url).header("Idempotency-Key", key.to_string());
         let response = request.json(&timeout.data).send().await;
         // The error is logged and stored, and would otherwise quote the URL with any token in it.
         let response = response.map_err(reqwest::Error::without_url);
@@ -129,6 +162,7 @@ impl ExternalHandler<FollowUpDue> for FollowUpHandler {
             Decision::Accepted => "accepted",
             Decision::Refused => "refused",
             Decision::NotAsked => "not asked",
+            Decision::NotNeeded => "not needed",
         };
         let query = sqlx::query!(
             "UPDATE parcels SET follow_up = $2 WHERE id = $1",

@@ -47,9 +47,9 @@ pub fn run() -> ExitCode {
 /// Adds the parts of the service that may depend on the settings, and then serves until shutdown.
 /// The commands `migrate` and `health` do not call this function.
 async fn start(service: Service, config: Config) -> Result<ExitCode, StartError> {
-    let follow_up = follow_up::handlers(config.follow_up_url)?;
+    let other_system = follow_up::OtherSystem::new(config.follow_up_url)?;
     service
-        .with_timeouts(|_| follow_up)
+        .with_timeouts(|state| follow_up::handlers(state.db.clone(), other_system))
         // dev: for each consumed stream
         .with_consumer(samples::subscription(), |_| samples::handlers())
         // dev: end

@@ -163,29 +163,57 @@ mod long_failures {
     use outbox_core::Outcome;
     use outbox_core::config::ConsumerConfig;
     use outbox_core::testing::TestInbox;
+    use template_service::follow_up::{self, OtherSystem};
 
     use super::*;
 
-    /// Uses up all attempts of a follow-up at `url`. Returns what has become of it, and its errors.
-    async fn follow_up(id: Uuid, url: &str) -> (Outcome, String) {
-        let handlers = template_service::follow_up::handlers(Some(url.to_owned())).unwrap();
-        let db = migrated_database().await;
-        let inbox = TestInbox::new(db, handlers).await.unwrap();
+    /// The inbox of a release whose `FOLLOW_UP_URL` is `url`.
+    async fn inbox(db: &PgPool, url: Option<&str>) -> TestInbox {
+        let other_system = OtherSystem::new(url.map(str::to_owned)).unwrap();
+        let handlers = follow_up::handlers(db.clone(), other_system).ignoring(&[]);
+        TestInbox::new(db.clone(), handlers).await.unwrap()
+    }
+
+    async fn deliver(inbox: &TestInbox, id: Uuid) -> Outcome {
         let timeout: FollowUpDue = serde_json::from_value(follow_up_body(id)).unwrap();
-        inbox.deliver(id, 1, &timeout).await.unwrap();
+        inbox.deliver(id, 1, &timeout).await.unwrap()
+    }
+
+    /// Uses up all attempts of a follow-up. Returns what has become of it, and its errors.
+    async fn follow_up(inbox: &TestInbox, id: Uuid) -> (Outcome, String) {
+        deliver(inbox, id).await;
         for _ in 0..ConsumerConfig::default().max_attempts {
             inbox.retry_parked().await.unwrap();
         }
         // A second delivery tells us what has become of the first.
-        let outcome = inbox.deliver(id, 1, &timeout).await.unwrap();
+        let outcome = deliver(inbox, id).await;
         (outcome, inbox.errors().await.unwrap().join("; "))
+    }
+
+    async fn stored_follow_up(db: &PgPool, id: Uuid) -> Option<String> {
+        let query = sqlx::query_scalar("SELECT follow_up FROM parcels WHERE id = $1");
+        query.bind(id).fetch_one(db).await.unwrap()
+    }
+
+    /// Changes the status as a release does that knows no follow-up, and so cancels none.
+    async fn change_status(db: &PgPool, id: Uuid) {
+        let mut tx = begin(db).await;
+        // dev: if it publishes
+        let allow = sqlx::query("SET LOCAL parcels.allow_change_without_event = on");
+        allow.execute(&mut *tx).await.unwrap();
+        // dev: end
+        let change = sqlx::query("UPDATE parcels SET status = 'other' WHERE id = $1");
+        change.bind(id).execute(&mut *tx).await.unwrap();
+        tx.commit().await.unwrap();
     }
 
     /// A plain `?` on a request gives `HandlerError::Retry`, which uses up the event's attempts.
     #[tokio::test]
     async fn a_follow_up_outlasts_a_long_outage_and_its_error_has_no_secret() {
         let unreachable = "http://user:secret@127.0.0.1:1/secret?token=secret";
-        let (outcome, errors) = follow_up(Uuid::now_v7(), unreachable).await;
+        let db = migrated_database().await;
+        let inbox = inbox(&db, Some(unreachable)).await;
+        let (outcome, errors) = follow_up(&inbox, create_parcel(&db).await).await;
         assert_eq!(
             outcome,
             Outcome::Parked,
@@ -203,11 +231,45 @@ mod long_failures {
             (403, Outcome::Dead),
             (503, Outcome::Parked),
         ] {
-            let id = Uuid::now_v7();
+            let db = migrated_database().await;
+            let inbox = inbox(&db, Some(other_system.url())).await;
+            let id = create_parcel(&db).await;
             other_system.refuse(id, status.try_into().unwrap(), json!({}));
-            let (outcome, errors) = follow_up(id, other_system.url()).await;
+            let (outcome, errors) = follow_up(&inbox, id).await;
             assert_eq!(outcome, expected, "after the status {status}: {errors}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_follow_up_that_nobody_has_cancelled_makes_no_needless_call() {
+        let other_system = ThirdParty::start(|| json!({})).await;
+        let db = migrated_database().await;
+        let inbox = inbox(&db, Some(other_system.url())).await;
+        let id = create_parcel(&db).await;
+        change_status(&db, id).await;
+
+        let (_, errors) = follow_up(&inbox, id).await;
+
+        let stored = stored_follow_up(&db, id).await;
+        assert_eq!(stored.as_deref(), Some("not needed"), "{errors}");
+        other_system.assert_effects(id, 0);
+    }
+
+    #[tokio::test]
+    async fn a_follow_up_whose_call_has_started_stores_its_decision() {
+        let other_system = ThirdParty::start(|| json!({})).await;
+        let db = migrated_database().await;
+        let inbox = inbox(&db, Some(other_system.url())).await;
+        let id = create_parcel(&db).await;
+        // The fake fails its first request.
+        assert_eq!(deliver(&inbox, id).await, Outcome::Parked);
+        change_status(&db, id).await;
+
+        let (_, errors) = follow_up(&inbox, id).await;
+
+        let stored = stored_follow_up(&db, id).await;
+        assert_eq!(stored.as_deref(), Some("accepted"), "{errors}");
+        other_system.assert_effects(id, 1);
     }
 }
 
