@@ -14,8 +14,7 @@ use crate::origin::Origin;
 const SKELETON: &str = "support/dev/skeleton";
 
 /// The files and folders that keep their path.
-const SHARED: [&str; 9] = [
-    ".clippy.toml",
+const SHARED: [&str; 8] = [
     ".gitattributes",
     "Cargo.lock",
     "rust-toolchain.toml",
