@@ -1,4 +1,5 @@
-/// Two tenants use the service with signed tokens, as they do in production.
+/// Two tenants use the service with signed tokens, as they do in production. Both tokens have the
+/// same subject, so only the tenant keeps their rows apart.
 mod tenants {
     use outbox_core::testing::appended;
     use shipping_service::events;

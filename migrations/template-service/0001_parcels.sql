@@ -1,6 +1,9 @@
 CREATE TABLE parcels (
     -- Chosen by the client, or derived from the event that led to the parcel.
     id              uuid        PRIMARY KEY,
+    -- The caller who has created the parcel. NULL if an event has created it, or if OIDC_ISSUER was not
+    -- set. No caller with a token can reach such a parcel.
+    owner_id        uuid,
     -- What people call the parcel, such as 'A-1042'. NULL if an event has created the parcel.
     -- With another collation, an update of the operating system could make the unique index miss a duplicate.
     reference       text        COLLATE "C",
@@ -17,11 +20,13 @@ CREATE TABLE parcels (
     -- How many events of other services have taken effect on the parcel.
     consumed_events bigint      NOT NULL DEFAULT 0,
     -- dev: end
-    created_at      timestamptz NOT NULL DEFAULT now(),
-
-    -- Name each constraint, so that the code can tell which one a statement has violated.
-    CONSTRAINT parcels_reference_is_unique UNIQUE (reference)
+    created_at      timestamptz NOT NULL DEFAULT now()
 );
+
+-- Without the owner, one caller could find out another's references, or take them first.
+-- Name each index and each constraint, so that the code can tell which one a statement has violated.
+CREATE UNIQUE INDEX parcels_reference_is_unique ON parcels (owner_id, reference) NULLS NOT DISTINCT
+WHERE reference IS NOT NULL;
 -- dev: if it publishes
 
 -- A new parcel under the id of a deleted one would begin with sequence 1 again, and consumers would

@@ -1,10 +1,9 @@
 // dev: if it publishes
 //! The HTTP API, through which clients create, change and read parcels.
 //!
-//! If you set `OIDC_ISSUER`, every route needs a bearer token, but any caller with a valid token
-//! can still read every parcel. To restrict each parcel to its owner, extract
-//! [`service_kit::http::Caller`] in your routes, store the caller's `id` with the parcel, and check
-//! `may_access` before you show or change the parcel.
+//! With `OIDC_ISSUER`, every route needs a bearer token, and each parcel belongs to the caller who
+//! has created it. So in each route that you add, pass the stored owner to [`Caller::may_access`]
+//! before you show or change the parcel.
 
 use axum::Json;
 use axum::extract::rejection::PathRejection;
@@ -14,7 +13,7 @@ use garde::Validate;
 use outbox_core::EventContext;
 use serde::Deserialize;
 use service_kit::AppState;
-use service_kit::http::{JsonBody, NoParameters, Problem, is_visible_ascii, run_detached};
+use service_kit::http::{Caller, JsonBody, NoParameters, Problem, is_visible_ascii, run_detached};
 use utoipa::{OpenApi, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -41,7 +40,7 @@ pub fn routes(state: &AppState) -> OpenApiRouter {
 #[derive(Debug, Deserialize, Validate, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct NewParcel {
-    /// What people call the parcel. No two parcels have the same reference.
+    /// What people call the parcel. No two of your parcels have the same reference.
     #[garde(custom(is_reference))]
     #[schema(pattern = "^[!-~]{1,64}$", examples("A-1042"))]
     reference: String,
@@ -75,6 +74,7 @@ async fn create(
         db, outbox, tasks, ..
     }): State<AppState>,
     Extension(context): Extension<EventContext>,
+    caller: Caller,
     _: NoParameters,
     id: Result<Path<Uuid>, PathRejection>,
     JsonBody(body): JsonBody<NewParcel>,
@@ -83,9 +83,9 @@ async fn create(
     let reference = body.reference.clone();
     let is_new = run_detached(&tasks, async move {
         let mut tx = outbox.begin(&context).await?;
-        // The unique constraint decides whether the reference is free. A SELECT before the INSERT
+        // The unique index decides whether the reference is free. A SELECT before the INSERT
         // could not decide that, because two concurrent requests would both find nothing.
-        match parcel::create(&mut tx, id, Some(&reference)).await {
+        match parcel::create(&mut tx, id, caller.id, Some(&reference)).await {
             Ok(is_new) => tx.commit().await.map(|()| is_new),
             Err(error) if violates(&error, "parcels_reference_is_unique") => Ok(false),
             Err(error) => Err(error),
@@ -100,10 +100,10 @@ async fn create(
     // get 204 although nothing has changed. As a reminder, the pattern on the next line stops
     // compiling when you add a field.
     let NewParcel { reference } = body;
-    match parcel::find(&db, id).await? {
+    match parcel::find(&db, &caller, id).await? {
         Some(found) if found.reference == Some(reference) => Ok(StatusCode::NO_CONTENT),
         Some(_) => Err(conflict("this parcel exists with another reference")),
-        None => Err(conflict("another parcel has this reference")),
+        None => Err(conflict("another parcel has this id or reference")),
     }
 }
 
@@ -125,12 +125,13 @@ fn conflict(detail: &str) -> Problem {
 /// Give a new parcel the status `shipped`. A repeated request changes nothing.
 #[utoipa::path(put, path = "/parcels/{id}/shipped", params(("id" = Uuid, Path)), responses(
     (status = NO_CONTENT, description = "The parcel has this status."),
-    (status = NOT_FOUND, description = "No parcel has this id."),
+    (status = NOT_FOUND, description = "You have no parcel with this id."),
     (status = CONFLICT, description = "The parcel is no longer new."),
 ))]
 async fn mark_shipped(
     State(AppState { outbox, tasks, .. }): State<AppState>,
     Extension(context): Extension<EventContext>,
+    caller: Caller,
     _: NoParameters,
     id: Result<Path<Uuid>, PathRejection>,
 ) -> Result<StatusCode, Problem> {
@@ -138,7 +139,8 @@ async fn mark_shipped(
     run_detached(&tasks, async move {
         let mut tx = outbox.begin(&context).await?;
         let event = crate::events::ParcelShipped { parcel_id: id };
-        parcel::change_status(&mut tx, id, parcel::ParcelStatus::Shipped, &event).await?;
+        let status = parcel::ParcelStatus::Shipped;
+        parcel::change_status(&mut tx, &caller, id, status, &event).await?;
         tx.commit().await?;
         Ok::<_, parcel::ParcelError>(StatusCode::NO_CONTENT)
     })
@@ -161,15 +163,16 @@ impl From<parcel::ParcelError> for Problem {
 /// Read one parcel.
 #[utoipa::path(get, path = "/parcels/{id}", params(("id" = Uuid, Path)), responses(
     (status = OK, body = Parcel, description = "The parcel."),
-    (status = NOT_FOUND, description = "No parcel has this id."),
+    (status = NOT_FOUND, description = "You have no parcel with this id."),
 ))]
 async fn show(
     State(AppState { db, .. }): State<AppState>,
+    caller: Caller,
     _: NoParameters,
     id: Result<Path<Uuid>, PathRejection>,
 ) -> Result<Json<Parcel>, Problem> {
     let Path(id) = id.map_err(|_| no_such_parcel())?;
-    parcel::find(&db, id)
+    parcel::find(&db, &caller, id)
         .await?
         .map(Json)
         .ok_or_else(no_such_parcel)

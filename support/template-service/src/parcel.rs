@@ -5,6 +5,7 @@
 //! that caused the change. A crash can then never leave one without the others.
 
 use outbox_core::Transaction;
+use service_kit::http::Caller; // dev: if it publishes
 use uuid::Uuid;
 
 // dev: if it publishes
@@ -30,6 +31,8 @@ impl std::fmt::Display for ParcelStatus {
 #[allow(missing_docs)]
 pub struct Parcel {
     pub id: Uuid,
+    #[serde(skip)]
+    pub owner_id: Option<Uuid>,
     pub reference: Option<String>,
     pub status: ParcelStatus,
     pub version: i64,
@@ -41,16 +44,21 @@ pub struct Parcel {
 /// Creates the parcel and returns `true`. If the id exists already, changes nothing and returns
 /// `false`, so the caller can safely repeat the call.
 ///
+/// Only the caller with the id `owner_id` can reach the parcel through the API. With `None`, no
+/// caller with a token can.
+///
 /// # Errors
-/// Fails if another parcel has the same reference, or if the database fails.
+/// Fails if another parcel has the same owner and reference, or if the database fails.
 pub async fn create(
     tx: &mut Transaction,
     id: Uuid,
+    owner_id: Option<Uuid>,
     reference: Option<&str>,
 ) -> Result<bool, outbox_core::Error> {
     let query = sqlx::query!(
-        "INSERT INTO parcels (id, reference) VALUES ($1, $2) ON CONFLICT (id) DO NOTHING",
+        "INSERT INTO parcels (id, owner_id, reference) VALUES ($1, $2, $3) ON CONFLICT (id) DO NOTHING",
         id,
+        owner_id,
         reference
     );
     if query.execute(&mut **tx).await?.rows_affected() == 0 {
@@ -84,19 +92,24 @@ impl From<sqlx::Error> for ParcelError {
 
 /// Gives a new parcel another status, and appends `event`. If the parcel has that status already,
 /// changes nothing, so the caller can safely repeat the call.
+///
+/// Only the owner may do this. A handler acts for no client, so it passes `Caller::new(None)`, which
+/// may change every parcel.
 pub async fn change_status<E: outbox_core::DomainEvent + serde::Serialize>(
     tx: &mut Transaction,
+    caller: &Caller,
     id: Uuid,
     status: ParcelStatus,
     event: &E,
 ) -> Result<(), ParcelError> {
     // Without the lock, two concurrent requests could both find the parcel new, and both change it.
-    let query = sqlx::query_scalar!(
-        r#"SELECT status AS "status: ParcelStatus" FROM parcels WHERE id = $1 FOR UPDATE"#,
+    let query = sqlx::query!(
+        r#"SELECT owner_id, status AS "status: ParcelStatus" FROM parcels WHERE id = $1 FOR UPDATE"#,
         id
     );
-    let current = query.fetch_optional(&mut **tx).await?;
-    let current = current.ok_or(ParcelError::NotFound)?;
+    let found = query.fetch_optional(&mut **tx).await?;
+    let found = found.filter(|found| caller.may_access(found.owner_id));
+    let current = found.ok_or(ParcelError::NotFound)?.status;
     if current == status {
         return Ok(());
     }
@@ -148,7 +161,7 @@ pub(crate) async fn probe(outbox: outbox_core::Outbox) -> Result<(), outbox_core
     let mut tx = outbox
         .begin(&outbox_core::EventContext::new("probe"))
         .await?;
-    create(&mut tx, Uuid::now_v7(), None).await?;
+    create(&mut tx, Uuid::now_v7(), None, None).await?;
     Ok(tx.dry_run().await?)
 }
 
@@ -178,13 +191,19 @@ pub async fn record<E: outbox_core::DomainEvent + serde::Serialize>(
     Ok(())
 }
 
-/// Reads the parcel with this id, without locking its row.
-pub async fn find(db: &sqlx::PgPool, id: Uuid) -> Result<Option<Parcel>, sqlx::Error> {
+/// Reads the parcel with this id, without locking its row. The parcel of another owner looks like a
+/// missing one.
+pub async fn find(
+    db: &sqlx::PgPool,
+    caller: &Caller,
+    id: Uuid,
+) -> Result<Option<Parcel>, sqlx::Error> {
     let query = sqlx::query_as!(
         Parcel,
-        r#"SELECT id, reference, status AS "status: ParcelStatus", version, created_at FROM parcels WHERE id = $1"#,
+        r#"SELECT id, owner_id, reference, status AS "status: ParcelStatus", version, created_at FROM parcels WHERE id = $1"#,
         id
     );
-    query.fetch_optional(db).await
+    let found = query.fetch_optional(db).await?;
+    Ok(found.filter(|found| caller.may_access(found.owner_id)))
 }
 // dev: end

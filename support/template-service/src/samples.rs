@@ -66,7 +66,9 @@ impl Handler<SampleTaken> for SamplesHandler {
         // Replace these lines with your own logic. As an example, they create one parcel for each
         // aggregate of the producer, and count the events of that aggregate.
         let id = id_for(&event.envelope.aggregate.key);
-        parcel::create(tx, id, None).await?;
+        // If the event names a user, pass that user's id as the owner, who can then use the API.
+        let owner_id = None;
+        parcel::create(tx, id, owner_id, None).await?;
         parcel::count_event(tx, id).await?;
         Ok(())
     }

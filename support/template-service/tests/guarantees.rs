@@ -148,11 +148,11 @@ async fn begin(db: &PgPool) -> outbox_core::Transaction {
     outbox.begin(&context).await.unwrap()
 }
 
-/// Creates one parcel as a handler does, and returns its id.
+/// Creates one parcel without an owner, as a handler does, and returns its id.
 async fn create_parcel(db: &PgPool) -> Uuid {
     let id = Uuid::now_v7();
     let mut tx = begin(db).await;
-    let created = template_service::parcel::create(&mut tx, id, None).await;
+    let created = template_service::parcel::create(&mut tx, id, None, None).await;
     assert!(created.unwrap());
     tx.commit().await.unwrap();
     id
@@ -304,6 +304,7 @@ mod api {
     use std::collections::BTreeSet;
 
     use axum::http::StatusCode;
+    use test_support::harness::Stack;
     use test_support::{RequestBuilder, Service, http_client};
 
     use super::*;
@@ -340,7 +341,75 @@ mod api {
         }
     }
 
+    /// Starts the service with `OIDC_ISSUER`, and returns the tokens of two callers.
+    async fn start_with_two_callers() -> (Stack, [String; 2]) {
+        let claims = ["alice", "bob"].map(|name| json!({"sub": name}));
+        harness().start_with_tokens(claims).await
+    }
+
+    async fn status_of(stack: &Stack, token: &str, request: RequestBuilder) -> StatusCode {
+        stack.send_for_status(request.bearer_auth(token)).await.0
+    }
+
+    /// The scenarios send no tokens, so give each route that you add a test like this one.
+    #[tokio::test]
+    async fn only_its_owner_can_read_a_parcel() {
+        let (stack, [alice, bob]) = start_with_two_callers().await;
+        let id = Uuid::now_v7();
+        let request = create(&stack.service, id);
+        stack.send(request.bearer_auth(&alice)).await;
+        let without_owner = create_parcel(&stack.db).await;
+
+        for (token, id, expected, rule) in [
+            (&alice, id, 200, "the owner may read"),
+            (&bob, id, 404, "another caller must not read"),
+            (&bob, without_owner, 404, "without an owner, nobody may"),
+        ] {
+            let request = http_client().get(stack.service.url(&format!("/parcels/{id}")));
+            assert_eq!(status_of(&stack, token, request).await, expected, "{rule}");
+        }
+    }
+
+    #[tokio::test]
+    async fn no_caller_can_probe_or_take_the_reference_of_another() {
+        let (stack, [alice, bob]) = start_with_two_callers().await;
+        let id = Uuid::now_v7();
+        for (token, id, expected) in [
+            (&alice, id, StatusCode::CREATED),
+            (&alice, id, StatusCode::NO_CONTENT),
+            (&alice, Uuid::now_v7(), StatusCode::CONFLICT),
+            (&bob, id, StatusCode::CONFLICT), // 204 would confirm the reference
+            (&bob, Uuid::now_v7(), StatusCode::CREATED),
+        ] {
+            let request = put(&stack.service, id, "A-1");
+            assert_eq!(status_of(&stack, token, request).await, expected);
+        }
+    }
+
     // dev: for each action
+    #[tokio::test]
+    async fn only_its_owner_can_mark_a_parcel_shipped() {
+        let (stack, [alice, bob]) = start_with_two_callers().await;
+        let id = Uuid::now_v7();
+        let request = create(&stack.service, id);
+        stack.send(request.bearer_auth(&alice)).await;
+        let without_owner = create_parcel(&stack.db).await;
+
+        for (token, id, expected, changed, rule) in [
+            (&bob, id, 404, 0, "another caller must not change it"),
+            (&bob, without_owner, 404, 0, "without an owner, nobody may"),
+            (&alice, id, 204, 1, "the owner may change it"),
+            (&bob, id, 404, 1, "another caller must not learn the status"),
+        ] {
+            let url = stack.service.url(&format!("/parcels/{id}/shipped"));
+            let request = http_client().put(url);
+            assert_eq!(status_of(&stack, token, request).await, expected, "{rule}");
+            let count = sqlx::query_scalar("SELECT count(*) FROM parcels WHERE status <> 'new'");
+            let count: i64 = count.fetch_one(&stack.db).await.unwrap();
+            assert_eq!(count, changed, "{rule}");
+        }
+    }
+
     /// No route leads back to `new`, so this test calls the function behind the routes itself.
     #[tokio::test]
     async fn another_status_after_shipped_gets_409() {
@@ -349,13 +418,14 @@ mod api {
 
         let db = migrated_database().await;
         let id = create_parcel(&db).await;
+        let caller = service_kit::http::Caller::new(None);
         let mut tx = begin(&db).await;
         let event = template_service::events::ParcelShipped { parcel_id: id };
-        parcel::change_status(&mut tx, id, ParcelStatus::Shipped, &event)
+        parcel::change_status(&mut tx, &caller, id, ParcelStatus::Shipped, &event)
             .await
             .unwrap();
 
-        let error = parcel::change_status(&mut tx, id, ParcelStatus::New, &event)
+        let error = parcel::change_status(&mut tx, &caller, id, ParcelStatus::New, &event)
             .await
             .expect_err("only a new parcel may change its status");
 

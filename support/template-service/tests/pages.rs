@@ -84,7 +84,7 @@ pub mod payments {
             tx: &mut Transaction,
             event: &Received<PaymentCaptured>,
         ) -> Result<(), HandlerError> {
-            crate::shipment::create(tx, event.data.order_id, None).await?;
+            crate::shipment::create(tx, event.data.order_id, None, None).await?;
             Ok(())
         }
     }
