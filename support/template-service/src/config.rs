@@ -10,8 +10,8 @@ use service_kit::config::ServiceConfig;
 #[command(mut_arg("http_addr", |arg| arg.default_value("127.0.0.1:8079")))]
 #[command(mut_arg("admin_addr", |arg| arg.default_value("127.0.0.1:9079")))]
 pub struct Config {
-    /// URL of the system that follows parcels up. Without it, a follow-up is only logged. To
-    /// read the URL from a file, write `file:PATH`.
+    /// URL of the system that follows parcels up. Without it, the follow-ups that are due wait.
+    /// To read the URL from a file, write `file:PATH`.
     // The URL may have a password or a token, which `--help` would print. And it is a `String`,
     // because clap quotes a value that it cannot parse.
     #[arg(long, env, hide_env_values = true)]

@@ -116,7 +116,6 @@ impl FollowUpHandler {
 enum Decision {
     Accepted,
     Refused,
-    NotAsked,
     NotNeeded,
 }
 
@@ -129,8 +128,8 @@ impl ExternalHandler<FollowUpDue> for FollowUpHandler {
     async fn call(&self, timeout: &Received<FollowUpDue>) -> Result<Decision, HandlerError> {
         let OtherSystem { http, url_setting } = &self.other_system;
         let Some(setting) = url_setting else {
-            tracing::info!("FOLLOW_UP_URL is not set, so nobody is asked");
-            return Ok(Decision::NotAsked);
+            // With `Ok`, the timeout would count as done, and setting the URL would not bring it back.
+            return Err(HandlerError::Unavailable("FOLLOW_UP_URL is not set".into()));
         };
         // Each call reads the URL again, so that you can replace a key in it without a restart.
         let url = read_url(setting).map_err(|error| HandlerError::Unavailable(error.into()))?;
@@ -161,7 +160,6 @@ impl ExternalHandler<FollowUpDue> for FollowUpHandler {
         let follow_up = match decision {
             Decision::Accepted => "accepted",
             Decision::Refused => "refused",
-            Decision::NotAsked => "not asked",
             Decision::NotNeeded => "not needed",
         };
         let query = sqlx::query!(

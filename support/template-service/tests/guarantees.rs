@@ -241,6 +241,22 @@ mod long_failures {
     }
 
     #[tokio::test]
+    async fn a_follow_up_waits_for_a_forgotten_url() {
+        let db = migrated_database().await;
+        let id = create_parcel(&db).await;
+        let (outcome, errors) = follow_up(&inbox(&db, None).await, id).await;
+        assert_eq!(outcome, Outcome::Parked, "the follow-up is dropped");
+        assert!(errors.contains("FOLLOW_UP_URL is not set"), "{errors}");
+
+        let other_system = ThirdParty::start(|| json!({})).await;
+        let (_, errors) = follow_up(&inbox(&db, Some(other_system.url())).await, id).await;
+
+        let stored = stored_follow_up(&db, id).await;
+        assert_eq!(stored.as_deref(), Some("accepted"), "{errors}");
+        other_system.assert_effects(id, 1);
+    }
+
+    #[tokio::test]
     async fn a_follow_up_that_nobody_has_cancelled_makes_no_needless_call() {
         let other_system = ThirdParty::start(|| json!({})).await;
         let db = migrated_database().await;
