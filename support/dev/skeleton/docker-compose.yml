@@ -22,6 +22,7 @@ x-probe: &probe { interval: 2s, timeout: 5s, retries: 15, start_period: 30s }
 
 x-settings: &settings
   HTTP_ADDR: 0.0.0.0:8080
+  ALLOW_ANONYMOUS: "true" # set OIDC_ISSUER instead before you publish a port beyond 127.0.0.1
   ADMIN_ADDR: 0.0.0.0:9080
   RELAY: ${RELAY:-embedded}
   RUST_LOG: # passed on only if your shell or your .env file sets it

@@ -6,6 +6,7 @@
       <<: *settings
       DATABASE_URL: postgres://template_service:template-secret@postgres/template
       # dev: if it publishes
+      ALLOW_ANONYMOUS: "true" # the port is published on loopback only
       REPLICATION_URL: postgres://template_service_reader:reader-secret@postgres/template # for RELAY=cdc
       # dev: end
       NATS_URL: nats://template-service:template-secret@nats
