@@ -84,6 +84,51 @@ async fn the_start_ends_only_for_what_shows_the_role_all_tenants() {
 }
 
 #[tokio::test]
+async fn a_shared_table_passes_with_the_policy_that_the_error_names() {
+    let stack = start().await;
+    let tables = "
+        CREATE TABLE users (id int PRIMARY KEY, tenant text);
+        ALTER TABLE users ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+        CREATE TABLE carriers (created_by int REFERENCES users);
+        CREATE TABLE idempotency_keys (key text, shipment_id uuid REFERENCES shipments);
+        GRANT ALL ON users, carriers, idempotency_keys TO pg_database_owner;
+        INSERT INTO users VALUES (1, 'acme');
+        INSERT INTO carriers VALUES (1);
+        INSERT INTO shipments (id, tenant) VALUES (gen_random_uuid(), 'acme');
+        INSERT INTO idempotency_keys SELECT 'acme first', id FROM shipments";
+    run(&stack.db, tables).await;
+    let log = log_of_failed_start(&stack).await;
+
+    let (_, reason) = log.split_once("does not apply to ").expect(&log);
+    let reason = reason.lines().next().unwrap();
+    let (_, policy) = reason.split_once("ENABLE, FORCE and ").expect(reason);
+    for table in ["carriers", "idempotency_keys"] {
+        assert!(reason.contains(table), "{reason}");
+        let policy = policy.replace("the_table", table);
+        let sql = format!(
+            "ALTER TABLE {table} ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY; {policy}"
+        );
+        run(&stack.db, &sql).await;
+    }
+    restart(&stack).await;
+    stack.service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+
+    // Retention has the service's role and no tenant.
+    let begin = "BEGIN; SET LOCAL ROLE pg_database_owner";
+    let mut tx = stack.db.begin_with(begin).await.unwrap();
+    for (sql, rows) in [
+        ("DELETE FROM idempotency_keys", 1),
+        ("SELECT FROM shipments", 0),
+        ("SET LOCAL app.tenant = 'globex'", 0),
+        ("SELECT FROM carriers", 1),
+        ("SELECT FROM users", 0),
+    ] {
+        let result = sqlx::query(sql).execute(&mut *tx).await.unwrap();
+        assert_eq!(result.rows_affected(), rows, "{sql}");
+    }
+}
+
+#[tokio::test]
 async fn the_start_ends_if_the_query_of_the_guard_fails() {
     let stack = start().await;
     // This fails the guard's query, as an outage does, but none of the steps before it.

@@ -108,7 +108,9 @@ pub fn with_guard(service: Service) -> Service {
             Ok(Ok(None)) => return shutdown.cancelled_owned(),
             Ok(Ok(Some(names))) => eprintln!(
                 "row-level security does not apply to {names}: a table needs ENABLE and FORCE, a \
-                 view needs security_invoker, and the role must not be a superuser or have BYPASSRLS"
+                 view needs security_invoker, and the role must not be a superuser or have BYPASSRLS. \
+                 If all tenants share a table, or if retention cleans it, give it ENABLE, FORCE and \
+                 CREATE POLICY shared ON the_table USING (true)"
             ),
             // While we block, the process does not react to SIGTERM, so we do not try again.
             Ok(Err(error)) => eprintln!("the guard cannot check the policies: {error}"),
