@@ -1,5 +1,6 @@
 //! What a service does when its token issuer is down, has another time, or differs from its settings.
 
+use serde_json::json;
 use test_support::issuer::Issuer;
 use test_support::processes::await_unhealthy;
 use test_support::requests::send;
@@ -108,4 +109,19 @@ async fn good_tokens_that_a_wrong_setting_refuses_cause_one_warning_and_forged_t
         let warning = format!("differs from {setting}");
         assert_eq!(log.matches(&warning).count(), warnings, "{log}");
     }
+}
+
+#[tokio::test]
+async fn good_tokens_without_a_subject_cause_one_warning() {
+    let nats = Nats::start().await.unwrap();
+    let issuer = Issuer::start();
+    let service = start_with_issuer(&issuer, &nats, &[LONG_DRAIN]).await;
+    service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+    for subject in [json!(null), json!("")] {
+        let token = issuer.sign(None, &json!({"sub": subject}));
+        assert_eq!(put_status(&service, &token).await, 401);
+    }
+
+    let log = stop_and_read_log(&service).await;
+    assert_eq!(log.matches("its claim sub is missing").count(), 1, "{log}");
 }

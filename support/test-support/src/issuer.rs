@@ -89,7 +89,7 @@ impl Issuer {
     }
 
     /// Signs a token that has `claims`, and whatever else a valid token needs.
-    pub(crate) fn sign(&self, key_id: Option<&str>, claims: &Value) -> String {
+    pub fn sign(&self, key_id: Option<&str>, claims: &Value) -> String {
         let expiry = get_current_timestamp() + LIFETIME_SECONDS;
         let mut all = json!({"iss": self.url, "aud": AUDIENCE, "sub": "alice", "exp": expiry});
         for (name, value) in claims.as_object().expect("the claims are a JSON object") {

@@ -76,8 +76,8 @@ impl Issuer {
         }))
     }
 
-    /// Returns the claims of a valid token.
-    pub async fn verify(&self, token: &str) -> Result<Value, Problem> {
+    /// Returns the subject and the claims of a valid token.
+    pub async fn verify(&self, token: &str) -> Result<(String, Value), Problem> {
         let header = decode_header(token)
             .ok()
             .filter(|header| ALGORITHMS.contains(&header.alg));
@@ -88,10 +88,21 @@ impl Issuer {
         validation.set_audience(&[&self.audience]);
         validation.set_required_spec_claims(&["iss", "aud", "exp"]);
         validation.validate_nbf = true;
-        let verified = decode(token, &key, &validation)
+        let verified = decode::<Value>(token, &key, &validation)
             .inspect_err(|error| self.warn_of_wrong_setting(error.kind()))
             .map_err(invalid)?;
-        Ok(verified.claims)
+        let subject = verified.claims["sub"].as_str().unwrap_or_default();
+        if subject.is_empty() {
+            // An issuer that leaves the claim out does so for every token, and the service is ready.
+            if self.warnings.check().is_ok() {
+                tracing::warn!(
+                    "refused a token with a good signature, because its claim sub is missing or \
+                     empty; if your clients get 401, let your issuer add that claim"
+                );
+            }
+            return Err(invalid("no subject"));
+        }
+        Ok((subject.to_owned(), verified.claims))
     }
 
     /// With a wrong audience or issuer in its settings, a service is ready and refuses every token.

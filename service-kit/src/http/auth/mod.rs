@@ -160,11 +160,7 @@ async fn identify(issuer: &Issuer, headers: &HeaderMap) -> Result<Caller, Proble
         .and_then(|value| value.split_once(' '))
         .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
         .ok_or_else(|| issuer::invalid("missing"))?;
-    let claims = issuer.verify(token.trim()).await?;
-    let subject = claims["sub"]
-        .as_str()
-        .filter(|subject| !subject.is_empty())
-        .ok_or_else(|| issuer::invalid("no subject"))?;
+    let (subject, claims) = issuer.verify(token.trim()).await?;
     let id = subject
         .parse()
         .unwrap_or_else(|_| Uuid::new_v5(&Uuid::NAMESPACE_OID, subject.as_bytes()));
