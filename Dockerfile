@@ -21,5 +21,6 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
 FROM gcr.io/distroless/cc-debian13:nonroot
 COPY --from=build /programs /usr/local/bin
 ENV LOG_FORMAT=json
-# The default, 127.0.0.1, could be reached only from within the container.
+# The default, 127.0.0.1, could be reached only from within the container. On this address, a service with routes starts
+# only with OIDC_ISSUER, or with ALLOW_ANONYMOUS=true.
 ENV HTTP_ADDR=0.0.0.0:8080

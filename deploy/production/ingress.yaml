@@ -2,7 +2,13 @@
 # stay private. The services do not limit the rate of one client, so add your controller's rate limit here.
 apiVersion: networking.k8s.io/v1
 kind: Ingress
-metadata: { name: shop }
+metadata:
+  name: shop
+  annotations:
+    # Without this line, Traefik serves the routes over plain HTTP too, and clients could send their tokens unencrypted.
+    # Change the value if your Traefik's entry point for HTTPS has another name. Another controller ignores the line, so
+    # give that controller its own setting for "only HTTPS".
+    traefik.ingress.kubernetes.io/router.entrypoints: websecure
 spec:
   ingressClassName: traefik
   tls: [{ hosts: [shop.example], secretName: shop-tls }]

@@ -214,6 +214,10 @@ impl Service {
     /// Each call adds its routes, as in `.with_routes(api).with_routes(webhooks)`. The title of the
     /// OpenAPI document comes from the first call. If two calls have the same method and path, axum
     /// panics at the start.
+    ///
+    /// Unless `HTTP_ADDR` is a loopback address, a service with routes starts only with `OIDC_ISSUER`
+    /// or with `ALLOW_ANONYMOUS=true`. A response gets `Cache-Control: no-store`, unless your route
+    /// sets that header itself.
     pub fn with_routes(
         mut self,
         routes: impl FnOnce(&AppState) -> OpenApiRouter + Send + 'static,
@@ -228,6 +232,8 @@ impl Service {
     /// Only the methods that this router has are public. For example, you can add `GET /items` here,
     /// and `POST /items` with `with_routes`. If this router has a fallback, that is public too.
     /// axum panics at the start if two of your routers have a fallback.
+    ///
+    /// A cache may store the successful response to a request without the header `Authorization`.
     pub fn with_public_routes(
         mut self,
         routes: impl FnOnce(&AppState) -> OpenApiRouter + Send + 'static,
@@ -346,6 +352,9 @@ impl Service {
             return Err(StartError::setting("the command", "needs Service::run"));
         }
         config.check()?;
+        if !self.routes.is_empty() {
+            config.check_access()?;
+        }
         let _telemetry = telemetry::start(&config.process, self.name)?;
         let pools = Pools::new(&config.database, self.name)?;
         let settings = self.runtime_config(&config, &pools)?;

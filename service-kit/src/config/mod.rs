@@ -22,7 +22,7 @@ pub(crate) use self::command::{Command, Invocation, MigrateArgs};
 pub use self::nats::BrokerArgs;
 #[doc(hidden)]
 pub use crate::db::pool::DatabaseArgs;
-use crate::start::print_error;
+use crate::start::{StartError, print_error};
 use crate::value::address;
 pub use crate::value::{duration, secret};
 
@@ -33,7 +33,8 @@ pub struct ServiceConfig {
     /// What to do instead of serving.
     #[command(subcommand)]
     pub(crate) command: Option<Command>,
-    /// Address on which the HTTP API listens.
+    /// Address on which the HTTP API listens. Unless this is a loopback address, you must also set
+    /// OIDC_ISSUER or ALLOW_ANONYMOUS.
     #[arg(long, env, default_value = "127.0.0.1:8080", value_parser = address)]
     pub(crate) http_addr: SocketAddr,
     /// Address on which the health checks and the metrics are served.
@@ -61,6 +62,9 @@ pub struct ServiceConfig {
     /// URL of the issuer's signing keys, if the service cannot reach the issuer at OIDC_ISSUER.
     #[arg(long, env, requires = "oidc_issuer")]
     pub(crate) oidc_jwks_url: Option<reqwest::Url>,
+    /// Let anyone use the API without OIDC_ISSUER, even if HTTP_ADDR is not a loopback address.
+    #[arg(long, env)]
+    pub(crate) allow_anonymous: bool,
     /// The HTTP API.
     #[command(flatten)]
     pub(crate) http: HttpArgs,
@@ -106,6 +110,18 @@ impl ServiceConfig {
         self.relaying.config().check()?;
         self.stream.config().check()?;
         self.consumer.config().check()
+    }
+
+    /// Fails if other machines could use the API without a token, and nobody has asked for that. An
+    /// image listens on all addresses, so a forgotten `OIDC_ISSUER` would open every customer's data.
+    pub(crate) fn check_access(&self) -> Result<(), StartError> {
+        let is_local = self.http_addr.ip().to_canonical().is_loopback();
+        if is_local || self.oidc_issuer.is_some() || self.allow_anonymous {
+            return Ok(());
+        }
+        let problem = "is not a loopback address: set OIDC_ISSUER and OIDC_AUDIENCE, or \
+                       ALLOW_ANONYMOUS=true to let anyone read and change all data";
+        Err(StartError::setting("HTTP_ADDR", problem))
     }
 }
 

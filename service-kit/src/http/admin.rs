@@ -21,6 +21,7 @@ use tokio::sync::Mutex;
 
 use crate::db::pool::is_writable;
 use crate::health::{CONNECTIONS, PROBE, REQUESTS, SIGNING_KEYS, START, STOP};
+use crate::http::middleware::NO_STORE;
 use crate::telemetry::metrics;
 
 /// Health components.
@@ -67,9 +68,11 @@ pub fn admin(
 }
 
 /// `/health/ready` for the API's listener, because some platforms can check only the one port that
-/// they route requests to. Anybody can reach that port, so the response has no reasons.
+/// they route requests to. Anybody can reach that port, so the response has no reasons. A cache
+/// that stored the response would hide a change of readiness.
 pub fn public_readiness(admin_routes: Router) -> Router {
-    let without_reasons = async |response: Response| response.status();
+    let without_reasons =
+        async |response: Response| (response.status(), [(header::CACHE_CONTROL, NO_STORE)]);
     let ready = get_service(admin_routes).layer(map_response(without_reasons));
     Router::new().route("/health/ready", ready)
 }

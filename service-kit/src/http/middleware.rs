@@ -1,4 +1,4 @@
-//! The layers around every route: request id, trace, metrics, log, timeout, panics.
+//! The layers around every route: caching, request id, trace, metrics, log, timeout, panics.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use axum::extract::rejection::RawPathParamsRejection;
 use axum::extract::{Extension, MatchedPath, RawPathParams, Request, State};
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::middleware::{
-    Next, from_fn_with_state, map_request, map_request_with_state, map_response,
+    Next, from_fn, from_fn_with_state, map_request, map_request_with_state, map_response,
 };
 use axum::response::{IntoResponse, Response};
 use futures::FutureExt;
@@ -31,7 +31,7 @@ use crate::config::HttpArgs;
 use crate::health::{CONNECTIONS, REQUESTS, START, STOP};
 use crate::http::auth::{Issuer, PublicRoute, authenticate};
 use crate::http::headers::{is_visible_ascii, single};
-use crate::http::problem::{Cause, Problem};
+use crate::http::problem::{Cause, OUTCOME_UNKNOWN, Problem};
 use crate::http::read_limit::{ReadLimits, limit_reads};
 use crate::http::refusals::{Refusal, Refusals};
 use crate::http::routes::Routes;
@@ -40,6 +40,7 @@ use crate::telemetry::traces;
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
+pub const NO_STORE: HeaderValue = HeaderValue::from_static("no-store");
 
 /// Adds the shared middleware. Handlers get an [`EventContext`] extension.
 pub fn with_middleware(
@@ -57,6 +58,7 @@ pub fn with_middleware(
     }
     // The first one is the outermost.
     let layers = (
+        from_fn(forbid_caching),
         map_request(drop_invalid_request_id),
         SetRequestIdLayer::new(REQUEST_ID, NewRequestId),
         PropagateRequestIdLayer::new(REQUEST_ID),
@@ -79,6 +81,24 @@ pub fn with_middleware(
     // Each method of a path keeps its own layers, so `GET /items` can be public and `POST /items` not.
     // Of two default fallbacks, `merge` keeps the second, so an unknown path needs a token too.
     public.merge(routes.protected.layer(layers))
+}
+
+/// Adds `Cache-Control: no-store`, unless the route has chosen otherwise or the response is the same
+/// for everybody. A cache with a default lifetime would otherwise give Alice's `GET /orders` to the
+/// next stranger, and would show an order as pending long after it is paid.
+async fn forbid_caching(request: Request, next: Next) -> Response {
+    // A public route may tell a caller with a token more than it tells a stranger.
+    let is_for_everybody = request.extensions().get::<PublicRoute>().is_some()
+        && !request.headers().contains_key(header::AUTHORIZATION);
+    let mut response = next.run(request).await;
+    // The headers of a 304 replace those of the stored response, which the route has let a cache keep.
+    let may_be_stored = response.status() == StatusCode::NOT_MODIFIED
+        || (is_for_everybody && response.status().is_success());
+    if !may_be_stored {
+        let headers = response.headers_mut();
+        headers.entry(header::CACHE_CONTROL).or_insert(NO_STORE);
+    }
+    response
 }
 
 /// Gives a problem document to the empty 404 and 405 with which axum responds if no route fits.
@@ -187,7 +207,8 @@ async fn observe(
         timer
             .health
             .report_failure(REQUESTS, "a request got no response in time", None);
-        Problem::refused(Refusal::TimedOut, "the request timed out; retry later").into_response()
+        let detail = format!("the request timed out; {OUTCOME_UNKNOWN}");
+        Problem::refused(Refusal::TimedOut, &detail).into_response()
     });
     timer.status = response.status().as_u16();
     span.record("http.response.status_code", timer.status);

@@ -73,7 +73,8 @@ const COMMON_ERRORS: [(StatusCode, &str); 4] = [
     ),
     (
         StatusCode::SERVICE_UNAVAILABLE,
-        "The service cannot respond now. Repeat the request later.",
+        "The service cannot respond now. A change may have committed all the same, so retry only a \
+         request that is safe to repeat.",
     ),
 ];
 

@@ -14,6 +14,11 @@ use utoipa::ToSchema;
 
 use crate::http::refusals::Refusal;
 
+/// The advice in a 503 that may have interrupted a write. A commit that is slow, or whose connection
+/// breaks, can succeed all the same, so a plain "retry later" would invite a second effect.
+pub(crate) const OUTCOME_UNKNOWN: &str =
+    "a change may have committed all the same, so retry only a request that is safe to repeat";
+
 /// An error as the client sees it. It never shows an internal text.
 #[derive(Debug, Clone)]
 pub struct Problem {
@@ -73,15 +78,16 @@ impl Problem {
         let (status, detail) = match class {
             None => (
                 StatusCode::INTERNAL_SERVER_ERROR,
-                "the service failed and logged the failure",
+                "the service failed and logged the failure".to_owned(),
             ),
             Some(DbErrorClass::WriteBarrier) => (
                 StatusCode::SERVICE_UNAVAILABLE,
-                "the service is recovering its data and cannot make this change yet; retry later",
+                "the service is recovering its data and cannot make this change yet; retry later"
+                    .to_owned(),
             ),
             Some(_) => (
                 StatusCode::SERVICE_UNAVAILABLE,
-                "the service cannot use its database now; retry later",
+                format!("the service cannot use its database now; {OUTCOME_UNKNOWN}"),
             ),
         };
         let cause = Cause {

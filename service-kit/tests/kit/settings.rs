@@ -180,7 +180,8 @@ async fn the_http_timeouts_are_settings() {
         .get(service.url(&new_parcel_path()))
         .timeout(Duration::from_secs(7));
     let mut idle = connect(service.http_address()).await;
-    send(request).await.problem(503);
+    let problem = send(request).await.problem(503).to_string();
+    assert!(problem.contains("may have committed"), "{problem}");
     let closed = tokio::time::timeout(WAIT_TIMEOUT, idle.read_to_end(&mut Vec::new())).await;
     assert!(closed.is_ok());
 }

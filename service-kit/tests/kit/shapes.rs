@@ -87,10 +87,12 @@ impl Handler<NoteTaken> for Reader {
 /// Settings for a database of its own; returns the addresses of the HTTP API and of the admin
 /// listener too.
 async fn config(nats: &Nats) -> (ServiceConfig, String, String) {
+    config_at(nats, &format!("127.0.0.1:{}", free_port())).await
+}
+
+async fn config_at(nats: &Nats, http: &str) -> (ServiceConfig, String, String) {
     let database = new_database("shapes").await.unwrap();
-    let address = || format!("127.0.0.1:{}", free_port());
-    let http = address();
-    let admin = address();
+    let admin = format!("127.0.0.1:{}", free_port());
     let flags = [
         "service",
         "--database-url",
@@ -98,7 +100,7 @@ async fn config(nats: &Nats) -> (ServiceConfig, String, String) {
         "--nats-url",
         nats.url(),
         "--http-addr",
-        &http,
+        http,
     ];
     let config =
         Config::parse_from(
@@ -187,6 +189,15 @@ async fn a_service_may_only_publish_and_another_only_consume() {
         );
     })
     .await;
+}
+
+/// An image gives every service the same `HTTP_ADDR`.
+#[tokio::test]
+async fn a_service_without_routes_needs_no_issuer_beyond_loopback() {
+    let nats = Nats::start().await.unwrap();
+    let (config, _, admin) = config_at(&nats, "0.0.0.0:0").await;
+    let publisher = Service::new("notes", "1.2.3").with_stream(stream("NOTES"));
+    with_running(vec![(publisher, config)], wait_until_ready(&admin)).await;
 }
 
 #[tokio::test]

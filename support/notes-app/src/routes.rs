@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 
 use axum::extract::{ConnectInfo, Extension, Path, State};
 use axum::http::StatusCode;
+use axum::http::header::CACHE_CONTROL;
+use axum::response::IntoResponse;
 use axum::routing::{any, get};
 use outbox_core::EventContext;
 use service_kit::AppState;
@@ -26,6 +28,8 @@ pub fn protected(state: &AppState) -> OpenApiRouter {
         .route("/price", get(price))
         .route("/rates", get(exchange_rates))
         .route("/report", get(slow_report))
+        .route("/terms", get(terms))
+        .route("/unchanged", get(StatusCode::NOT_MODIFIED))
         .merge(with_cors)
         .fallback((StatusCode::NOT_FOUND, "try /notes"))
         .with_state(state.clone())
@@ -84,6 +88,10 @@ async fn price() {
 #[tracing::instrument]
 fn total() -> u32 {
     42
+}
+
+async fn terms() -> impl IntoResponse {
+    ([(CACHE_CONTROL, "private, max-age=60")], "be kind")
 }
 
 async fn client_address(ConnectInfo(address): ConnectInfo<SocketAddr>) -> String {

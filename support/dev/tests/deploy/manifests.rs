@@ -62,3 +62,17 @@ spec:
     expect_test::expect_file![workspace().join("deploy/production/rules.yaml")]
         .assert_eq(&resource);
 }
+
+/// Traefik gives an Ingress to all its entry points, even if the Ingress has a certificate.
+#[test]
+fn the_ingress_names_only_the_entry_point_for_https() {
+    let path = workspace().join("deploy/production/ingress.yaml");
+    let ingress = std::fs::read_to_string(path).unwrap();
+    let lines: Vec<&str> = ingress.lines().map(str::trim).collect();
+    for line in [
+        "ingressClassName: traefik",
+        "traefik.ingress.kubernetes.io/router.entrypoints: websecure",
+    ] {
+        assert!(lines.contains(&line), "the Ingress lacks {line}");
+    }
+}
