@@ -23,6 +23,7 @@ x-probe: &probe { interval: 2s, timeout: 5s, retries: 15, start_period: 30s }
 x-settings: &settings
   HTTP_ADDR: 0.0.0.0:8080
   ADMIN_ADDR: 0.0.0.0:9080
+  ALLOW_ANONYMOUS: "true" # the ports are published on loopback only; for real data, set OIDC_ISSUER instead
   RELAY: ${RELAY:-embedded}
   RUST_LOG: # passed on only if your shell or your .env file sets it
   SHUTDOWN_DRAIN: 3s # more than the interval of the probe
@@ -185,9 +186,10 @@ services:
       - |
         while sleep 0.2; do
           customer=$$(cat /proc/sys/kernel/random/uuid)
+          key=$$(cat /proc/sys/kernel/random/uuid)
           order='{"customer_id":"'$$customer'","total":{"amount":12500,"currency":"EUR"}}'
           timeout 5 wget -Y off -q -O /dev/null --header 'Content-Type: application/json' --post-data "$$order" \
-            http://order-service:8080/orders
+            --header "Idempotency-Key: $$key" http://order-service:8080/orders
         done
     depends_on:
       order-service: { condition: service_healthy }
@@ -203,7 +205,7 @@ services:
       UI_ADDR: 0.0.0.0:8000
       UI_ALLOW_ANONYMOUS: "true" # the port is published on loopback only
       UI_HINT: |
-        curl 127.0.0.1:${ORDER_PORT:-8080}/orders -H 'content-type: application/json' \
+        curl 127.0.0.1:${ORDER_PORT:-8080}/orders -H 'content-type: application/json' -H 'idempotency-key: order-1' \
           -d '{"customer_id":"0197a5c0-0000-7000-8000-000000000009","total":{"amount":12500,"currency":"EUR"}}'
     ports:
       - 127.0.0.1:${UI_PORT:-8000}:8000

@@ -73,7 +73,8 @@ CREATE TRIGGER refuse_change_without_event BEFORE UPDATE ON orders
 FOR EACH ROW WHEN (NEW.version = OLD.version) EXECUTE FUNCTION refuse_change_without_event();
 
 -- The first request with each Idempotency-Key. The key commits together with its order, so a client
--- that repeats POST /orders gets that order back, and places no second one.
+-- that repeats POST /orders gets that order back, and places no second one. OrderCreated carries the
+-- key too, so after a restore src/repair.rs brings the row back with its order.
 CREATE TABLE idempotency_keys (
     -- If authentication is on, the key begins with the caller's id, because two customers may choose
     -- the same key.

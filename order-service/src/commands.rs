@@ -23,10 +23,9 @@ use crate::{idempotency, store};
 /// `KeyMismatch` if the earlier request with this key asked for a different order. `Transaction`
 /// if the order cannot be stored.
 pub async fn place_order(outbox: &Outbox, request: &Request) -> Result<Placed, OrderError> {
+    let key = &request.key;
     let mut tx = outbox.begin_new(&request.context).await?;
-    if let Some(key) = &request.key
-        && let Some(earlier) = idempotency::claim(&mut tx, key, request.id, &request.order).await?
-    {
+    if let Some(earlier) = idempotency::claim(&mut tx, key, request.id, &request.order).await? {
         return if earlier.matches {
             Ok(Placed::Replayed(earlier.order))
         } else {
@@ -34,7 +33,7 @@ pub async fn place_order(outbox: &Outbox, request: &Request) -> Result<Placed, O
         };
     }
     let order = store::insert(&mut tx, request.id, &request.order).await?;
-    tx.append(order.id, order.version, &order.created(&request.order))?;
+    tx.append(order.id, order.version, &order.created(&request.order, key))?;
     tx.commit().await?;
     Ok(Placed::New(order))
 }
@@ -75,7 +74,7 @@ pub struct Request {
     pub id: Uuid,
     pub order: NewOrder,
     /// The client's `Idempotency-Key`, prefixed with the caller's id if authentication is on.
-    pub key: Option<String>,
+    pub key: String,
     /// The request's correlation id and trace context, which the event carries to other services.
     pub context: EventContext,
 }
@@ -111,6 +110,7 @@ impl From<sqlx::Error> for OrderError {
 /// the statements with which both commands write, and then rolls back.
 pub async fn probe(outbox: Outbox) -> Result<(), BoxError> {
     let id = Uuid::now_v7();
+    let key = id.to_string();
     let total = Money {
         amount: 1,
         currency: "EUR".to_owned(),
@@ -121,9 +121,9 @@ pub async fn probe(outbox: Outbox) -> Result<(), BoxError> {
         payment_method: None,
     };
     let mut tx = outbox.begin_new(&EventContext::new("probe")).await?;
-    idempotency::claim(&mut tx, &id.to_string(), id, &new).await?;
+    idempotency::claim(&mut tx, &key, id, &new).await?;
     let order = store::insert(&mut tx, id, &new).await?;
-    tx.append(order.id, order.version, &order.created(&new))?;
+    tx.append(order.id, order.version, &order.created(&new, &key))?;
     store::update(&mut tx, &order).await?;
     Ok(tx.dry_run().await?)
 }

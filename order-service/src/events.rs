@@ -55,6 +55,12 @@ pub struct OrderCreated {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub payment_method: Option<PaymentMethod>,
+    /// The key of the request, after the caller's id and a space if authentication is on. It is here
+    /// so that order-service can restore it, and gives nobody else access to the order. An older
+    /// event may lack it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub idempotency_key: Option<String>,
 }
 
 impl DomainEvent for OrderCreated {
@@ -133,6 +139,7 @@ mod tests {
                 customer_id,
                 total,
                 payment_method: None,
+                idempotency_key: None,
             }),
             Event::of(&OrderPaid {
                 order_id,

@@ -140,7 +140,7 @@ async fn place_batch(
             continue;
         };
         let order = Order::new(request.id, &request.order, *created_at);
-        let created = order.created(&request.order);
+        let created = order.created(&request.order, &request.key);
         tx.with_context(&request.context)
             .append(order.id, order.version, &created)?;
         results.push(InGroup::Placed(order));
@@ -149,29 +149,24 @@ async fn place_batch(
     Ok(results)
 }
 
-/// Inserts the orders that have a new idempotency key or no key. Returns the creation time of each
-/// inserted order, by the order's id.
+/// Inserts the orders that have a new idempotency key. Returns the creation time of each inserted
+/// order, by the order's id.
 async fn insert_batch(
     tx: &mut Transaction,
     requests: &[Request],
 ) -> sqlx::Result<HashMap<Uuid, OffsetDateTime>> {
     let ids: Vec<Uuid> = requests.iter().map(|request| request.id).collect();
-    let keys: Vec<Option<&str>> = requests
-        .iter()
-        .map(|request| request.key.as_deref())
-        .collect();
+    let keys: Vec<&str> = requests.iter().map(|request| &*request.key).collect();
     let orders: Vec<_> = requests
         .iter()
         .map(|request| Json(&request.order))
         .collect();
-    if keys.iter().any(Option::is_some) {
-        // If another transaction holds one of the keys, the whole group would wait for that
-        // transaction. With this timeout the shared statement fails instead, and each order gets
-        // its own transaction, so only the order with that key keeps waiting.
-        sqlx::query!("SET LOCAL lock_timeout = '100ms'")
-            .execute(&mut **tx)
-            .await?;
-    }
+    // If another transaction holds one of the keys, the whole group would wait for that transaction.
+    // With this timeout the shared statement fails instead, and each order gets its own transaction,
+    // so only the order with that key keeps waiting.
+    sqlx::query!("SET LOCAL lock_timeout = '100ms'")
+        .execute(&mut **tx)
+        .await?;
     // The keys are inserted in sorted order. Otherwise one group could hold key A and wait for key
     // B, while another group holds B and waits for A, which is a deadlock.
     let rows = sqlx::query!(
@@ -180,7 +175,7 @@ async fn insert_batch(
             SELECT * FROM unnest($1::uuid[], $2::text[], $3::jsonb[]) AS new (id, key, request)
         ), claimed AS (
             INSERT INTO idempotency_keys (order_id, key, request)
-            SELECT * FROM new WHERE key IS NOT NULL ORDER BY key
+            SELECT * FROM new ORDER BY key
             ON CONFLICT DO NOTHING
             RETURNING order_id
         )
@@ -188,11 +183,11 @@ async fn insert_batch(
         SELECT id, (request ->> 'customer_id')::uuid, 'pending',
                (request #> '{total,amount}')::bigint, request #>> '{total,currency}', 1
         FROM new
-        WHERE key IS NULL OR id IN (SELECT order_id FROM claimed)
+        WHERE id IN (SELECT order_id FROM claimed)
         RETURNING id, created_at
         "#,
         &ids,
-        &keys as &[Option<&str>],
+        &keys as &[&str],
         &orders as _,
     )
     .fetch_all(&mut **tx)

@@ -113,7 +113,8 @@ impl Handler<PaymentRefunded> for PaymentEventHandler {
     }
 }
 
-async fn lock(tx: &mut Transaction, id: Uuid) -> Result<Order, HandlerError> {
+/// Reads and locks the order that an event is about.
+pub async fn lock(tx: &mut Transaction, id: Uuid) -> Result<Order, HandlerError> {
     store::lock(tx, id).await?.ok_or_else(|| not_found(id))
 }
 

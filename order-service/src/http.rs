@@ -46,10 +46,10 @@ pub fn routes(state: &AppState) -> OpenApiRouter {
 
 /// Place an order.
 ///
-/// The order is `pending` until its payment is captured or declined. To repeat a request safely,
-/// send the same idempotency key: the service responds with the order that the first request
-/// placed. A key that came with another order is refused with 422. Without a key, each request
-/// places a new order, so the same request sent twice places two orders, and both are charged.
+/// The order is `pending` until its payment is captured or declined. Choose a new idempotency key
+/// for each order. If you get no response or a server error, repeat the request with the same key:
+/// if the first request has placed the order, the service responds with that order. A key that came
+/// with another order is refused with 422.
 #[utoipa::path(
     post, path = "/orders",
     // Without an example of the whole body, Postman invents values that the service refuses.
@@ -58,7 +58,11 @@ pub fn routes(state: &AppState) -> OpenApiRouter {
         "total": {"amount": 12500, "currency": "EUR"},
         "payment_method": "pm_card_visa",
     })),
-    params(("idempotency-key" = Option<String>, Header, nullable = false, max_length = 255, pattern = "^[!-~]+$")),
+    params((
+        "idempotency-key" = String, Header, max_length = 255, pattern = "^[!-~]+$",
+        description = "A random value, such as a UUID. The order's first event carries it.",
+        example = "5d1c0b7a-92e4-4f6b-8a35-c07e19d4b2f8",
+    )),
     responses((status = CREATED, body = Order, description = "The order.", headers(
         ("location" = String, description = "The path of the order."),
         ("idempotency-replayed" = bool, description = "`true` if an earlier request with this key placed the order."),
@@ -236,15 +240,21 @@ async fn list(
 }
 
 /// Reads the header `Idempotency-Key`, and returns the key in the form in which the key is stored.
-fn idempotency_key(headers: &HeaderMap, caller: &Caller) -> Result<Option<String>, Problem> {
-    match single(headers, &IDEMPOTENCY_KEY)? {
-        Some(key) if !is_visible_ascii(key, 255) => Err(Problem::bad_request(
-            "the Idempotency-Key must be 1 to 255 visible ASCII characters",
-        )),
-        // Two customers may choose the same key, so the stored key begins with the caller's id and
-        // a space. A client's key cannot contain a space, so no client can forge that prefix.
-        key => Ok(key.map(|key| caller.id.map_or(key.to_owned(), |id| format!("{id} {key}")))),
+///
+/// The header is required, because a request that gets 503 may still commit. Many HTTP clients and
+/// proxies then repeat the request by themselves, and without a key the customer would pay twice.
+fn idempotency_key(headers: &HeaderMap, caller: &Caller) -> Result<String, Problem> {
+    let key = single(headers, &IDEMPOTENCY_KEY)?.unwrap_or_default();
+    if !is_visible_ascii(key, 255) {
+        return Err(Problem::bad_request(
+            "an order needs a key of 1 to 255 visible ASCII characters, as in the header \
+             `Idempotency-Key: 5d1c0b7a-92e4-4f6b-8a35-c07e19d4b2f8`; choose a new key for each \
+             order, and send the same key in each retry",
+        ));
     }
+    // Two customers may choose the same key, so the stored key begins with the caller's id and a
+    // space. A client's key cannot contain a space, so no client can forge that prefix.
+    Ok(caller.id.map_or(key.to_owned(), |id| format!("{id} {key}")))
 }
 
 impl From<OrderError> for Problem {

@@ -3,13 +3,15 @@
 //! A client that gets no response cannot know whether its order was placed, and a plain retry could
 //! place a second order. So the client sends a key of its own choice in the header
 //! `Idempotency-Key`, and repeats that key in each retry. The key commits in the same transaction
-//! as the order, so a retry finds either both or neither.
+//! as the order, so a retry finds either both or neither. The order's first event carries the key
+//! too, so if the database loses both, `repair` brings both back.
 
 use std::time::Duration;
 
 use outbox_core::config::Table;
 use sqlx::PgConnection;
 use sqlx::types::Json;
+use time::OffsetDateTime;
 use uuid::Uuid;
 
 use crate::order::{NewOrder, Order};
@@ -61,6 +63,36 @@ pub(crate) async fn claim(
         order,
         matches: stored.matches,
     }))
+}
+
+/// Stores the key of an order that a restore has lost, and that is now back in `orders`. Returns the
+/// key's other use, if another order has the key too.
+///
+/// Of two such orders, the newer one keeps the key, because the client was last told of that order.
+pub(crate) async fn restore(
+    tx: &mut PgConnection,
+    key: &str,
+    id: Uuid,
+    new: &NewOrder,
+    created_at: OffsetDateTime,
+) -> sqlx::Result<Option<PreviousUse>> {
+    let other = claim(tx, key, id, new).await?;
+    if other
+        .as_ref()
+        .is_none_or(|other| other.order.created_at < created_at)
+    {
+        // With its first time, the key expires when it would have expired without the restore.
+        sqlx::query!(
+            "UPDATE idempotency_keys SET order_id = $2, request = $3, created_at = $4 WHERE key = $1",
+            key,
+            id,
+            Json(new) as _,
+            created_at,
+        )
+        .execute(tx)
+        .await?;
+    }
+    Ok(other)
 }
 
 /// Tells retention, the background task that deletes old rows, to delete the keys that are older

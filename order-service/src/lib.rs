@@ -65,9 +65,11 @@ async fn start(service: Service, config: Config) -> Result<ExitCode, StartError>
             .with_routes(group_commit::routes)
             .with_consumer(payments, |_| handlers(BatchedPayments)),
     };
+    let key_retention = config.idempotency_retention;
     service
-        .with_repairer(OrderRepairer)
-        .with_retention(idempotency::old_keys(config.idempotency_retention))
+        .with_repairer(OrderRepairer { key_retention })
+        .with_timeouts(|_| repair::timeout_handlers())
+        .with_retention(idempotency::old_keys(key_retention))
         .with_readiness_probe(|state| commands::probe(state.outbox))
         .serve(config.service)
         .await

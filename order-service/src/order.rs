@@ -81,7 +81,7 @@ impl Order {
     }
 
     /// Returns the order's first event, which the caller appends with sequence 1.
-    pub fn created(&self, new: &NewOrder) -> OrderCreated {
+    pub fn created(&self, new: &NewOrder, key: &str) -> OrderCreated {
         let NewOrder {
             customer_id,
             total,
@@ -92,6 +92,7 @@ impl Order {
             customer_id,
             total,
             payment_method,
+            idempotency_key: Some(key.to_owned()),
         }
     }
 

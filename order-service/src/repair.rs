@@ -4,19 +4,39 @@
 //! If the database fails over to a standby that was a moment behind, the newest orders are missing,
 //! although payment-service has their events and charges for them. The library notices that the
 //! stream has events which the database lacks, and gives each of those events to [`OrderRepairer`].
+//!
+//! The service takes new orders during that repair, so a client can be faster than the repairer:
+//!
+//! 1. A client places order 42, but the database fails before the client has a response.
+//! 2. The new primary has neither order 42 nor its idempotency key, so the client's retry places
+//!    order 43.
+//! 3. The repairer brings order 42 back, and payment-service charges for both orders.
+//!
+//! In step 3, the repairer finds that order 43 has the key of order 42. It then has order 42
+//! cancelled, and payment-service refunds that order's payment.
 
-use outbox_core::{BoxError, DomainEvent, Envelope, Repairer, Transaction};
+use std::time::Duration;
+
+use outbox_core::{
+    BoxError, DomainEvent, Envelope, EventContext, Handler, HandlerError, Handlers, Received,
+    Repairer, Transaction, timeouts,
+};
+use serde::{Deserialize, Serialize};
 use sqlx::PgConnection;
 use time::OffsetDateTime;
 use uuid::Uuid;
 
 use crate::events::{OrderCancelled, OrderCreated, OrderDeclined, OrderPaid, OrderRefunded};
-use crate::order::Status;
+use crate::order::{CancelError, NewOrder, Status};
+use crate::{handler, idempotency, store};
 
 /// Makes a lost change again from its event. For example, `OrderCreated` inserts order 42, and
 /// `OrderCancelled` then sets the order's status and version. The repairer appends no event,
 /// because the events of these changes are already published.
-pub struct OrderRepairer;
+pub struct OrderRepairer {
+    /// `IDEMPOTENCY_RETENTION`, after which a client may use a key for another order.
+    pub key_retention: Duration,
+}
 
 impl Repairer for OrderRepairer {
     const AGGREGATE: &'static str = OrderCreated::AGGREGATE;
@@ -26,7 +46,8 @@ impl Repairer for OrderRepairer {
         let status = match event.event_type.as_str() {
             OrderCreated::TYPE => {
                 let created = event.payload(OrderCreated::VERSION)?;
-                return Ok(insert(tx, created, time).await?);
+                insert(tx, &created, time).await?;
+                return self.restore_key(tx, created, time, &event.context).await;
             }
             OrderCancelled::TYPE => Status::Cancelled,
             // Normally a handler makes these three changes again. The repairer knows every event all
@@ -61,11 +82,58 @@ impl Repairer for OrderRepairer {
     }
 }
 
+impl OrderRepairer {
+    /// Stores the key of the order. If the same request has placed a second order, schedules the
+    /// cancellation of the older of the two.
+    async fn restore_key(
+        &self,
+        tx: &mut Transaction,
+        event: OrderCreated,
+        time: OffsetDateTime,
+        context: &EventContext,
+    ) -> Result<(), BoxError> {
+        let OrderCreated {
+            order_id,
+            customer_id,
+            total,
+            payment_method,
+            idempotency_key: Some(key),
+        } = event
+        else {
+            return Ok(());
+        };
+        let request = NewOrder {
+            customer_id,
+            total,
+            payment_method,
+        };
+        let Some(other) = idempotency::restore(tx, &key, order_id, &request, time).await? else {
+            return Ok(());
+        };
+        // With another body, or after the key had expired, the client has asked for both orders.
+        if !other.matches || (other.order.created_at - time).abs() >= self.key_retention {
+            return Ok(());
+        }
+        // The other order can be the older one if a second restore has lost both.
+        let (older, newer) = if other.order.created_at < time {
+            (other.order.id, order_id)
+        } else {
+            (order_id, other.order.id)
+        };
+        // The correlation id shows in the order's events that the customer has not asked for this.
+        let mut context = context.clone();
+        context.correlation_id = format!("repeated-as-{newer}");
+        let repeated = OrderRepeated { order_id: older };
+        timeouts::schedule(tx.with_context(&context), older, Duration::ZERO, &repeated).await?;
+        Ok(())
+    }
+}
+
 /// Inserts the order as `OrderCreated` describes it. A conflict is no error, because an operator
 /// may already have inserted the order by hand.
 async fn insert(
     tx: &mut PgConnection,
-    event: OrderCreated,
+    event: &OrderCreated,
     time: OffsetDateTime,
 ) -> sqlx::Result<()> {
     sqlx::query!(
@@ -83,4 +151,44 @@ async fn insert(
     .execute(tx)
     .await?;
     Ok(())
+}
+
+/// The timeout that cancels an order whose request has placed a newer order too.
+///
+/// The repairer cannot cancel the order itself, because `OrderCancelled` must follow the order's
+/// other lost events, such as `OrderPaid`. A timeout is retried until those changes are back.
+#[derive(Debug, Serialize, Deserialize)]
+struct OrderRepeated {
+    order_id: Uuid,
+}
+
+impl DomainEvent for OrderRepeated {
+    const AGGREGATE: &'static str = OrderCreated::AGGREGATE;
+    const TYPE: &'static str = "OrderRepeated";
+}
+
+/// The handler of the timeout that the repairer schedules.
+pub fn timeout_handlers() -> Handlers {
+    Handlers::new().on(CancelRepeatedOrder)
+}
+
+struct CancelRepeatedOrder;
+
+impl Handler<OrderRepeated> for CancelRepeatedOrder {
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        event: &Received<OrderRepeated>,
+    ) -> Result<(), HandlerError> {
+        let mut order = handler::lock(tx, event.data.order_id).await?;
+        match order.cancel() {
+            Ok(Some(cancelled)) => {
+                tx.append(order.id, order.version, &cancelled)?;
+                store::update(tx, &order).await?;
+            }
+            // The order has cost nothing, or its money is on its way back already.
+            Ok(None) | Err(CancelError::Declined) => {}
+        }
+        Ok(())
+    }
 }

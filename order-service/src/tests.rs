@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use axum::response::IntoResponse;
 use outbox_core::testing::{TestInbox, appended, envelope};
+use outbox_core::timeouts::Dispatcher;
 use outbox_core::{BoxError, DomainEvent, Envelope, EventContext, Outbox, Repairer};
 use service_kit::http::Caller;
 use sqlx::postgres::PgPoolOptions;
@@ -15,6 +16,7 @@ use test_support::{
     await_rows, catalog::Contract, eventually, rows::columns_without_a_value, things::WAIT_TIMEOUT,
 };
 use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
@@ -24,10 +26,17 @@ use crate::group_commit::GroupCommit;
 use crate::handler::{self, PaymentCaptured, PaymentEventHandler};
 use crate::order::Status::{self, Cancelled, Declined, Paid, Pending, Refunded};
 use crate::order::{NewOrder, Order};
-use crate::repair::OrderRepairer;
+use crate::repair::{OrderRepairer, timeout_handlers};
 use crate::store;
 
-fn request(amount: i64, key: Option<&str>) -> Request {
+const KEY_RETENTION: Duration = Duration::from_secs(60 * 60);
+
+/// A request with a key of its own.
+fn request(amount: i64) -> Request {
+    request_with_key(amount, &Uuid::now_v7().to_string())
+}
+
+fn request_with_key(amount: i64, key: &str) -> Request {
     let order = NewOrder {
         customer_id: Uuid::nil(),
         total: Money {
@@ -39,7 +48,7 @@ fn request(amount: i64, key: Option<&str>) -> Request {
     Request {
         id: Uuid::now_v7(),
         order,
-        key: key.map(str::to_owned),
+        key: key.to_owned(),
         context: EventContext::new("test"),
     }
 }
@@ -56,7 +65,7 @@ async fn database() -> PgPool {
 
 /// Returns the status to which a transition leads from `status`.
 fn after<E>(status: Status, transition: impl Fn(&mut Order) -> Option<E>) -> Status {
-    let new = request(1, None).order;
+    let new = request(1).order;
     let mut order = Order {
         status,
         ..Order::new(Uuid::nil(), &new, OffsetDateTime::UNIX_EPOCH)
@@ -97,7 +106,7 @@ fn the_handlers_fit_the_contract_of_payment_service() {
 async fn two_payments_in_one_commit_pay_their_order_once() {
     let db = database().await;
     let outbox = Outbox::new(db.clone());
-    let request = request(100, None);
+    let request = request(100);
     place_order(&outbox, &request).await.unwrap();
 
     let inbox = TestInbox::new(db.clone(), crate::handlers(handler::PaymentEventHandler))
@@ -160,7 +169,7 @@ async fn the_database_refuses_a_change_that_has_no_event() {
         ("pending", "amount = 50"),
         ("pending", "currency = 'USD'"),
     ] {
-        let request = request(100, None);
+        let request = request(100);
         place_order(&outbox, &request).await.unwrap();
         let start = format!("status = '{status}', version = 2");
         update_by_hand(&db, request.id, &start).await.unwrap();
@@ -179,7 +188,10 @@ async fn the_database_refuses_a_change_that_has_no_event() {
 /// Gives the repairer an event, as the library does after a restore.
 async fn repair(db: &PgPool, event: &Envelope) -> Result<(), BoxError> {
     let mut tx = Outbox::new(db.clone()).begin(&event.context).await?;
-    OrderRepairer.repair(&mut tx, event).await?;
+    let repairer = OrderRepairer {
+        key_retention: KEY_RETENTION,
+    };
+    repairer.repair(&mut tx, event).await?;
     Ok(tx.commit().await?)
 }
 
@@ -239,7 +251,7 @@ async fn a_request_a_group_and_the_repairer_store_the_same_row() {
     };
     let complete = Request {
         order,
-        ..request(1, None)
+        ..request(1)
     };
     let id = complete.id;
     let (plain_db, group_db, restored_db) = tokio::join!(database(), database(), database());
@@ -256,11 +268,7 @@ async fn a_request_a_group_and_the_repairer_store_the_same_row() {
     let expected = stored_row(&plain_db, id).await;
 
     let group = GroupCommit::new(Outbox::new(group_db.clone()));
-    tokio::try_join!(
-        group.place_order(complete),
-        group.place_order(request(1, None))
-    )
-    .unwrap();
+    tokio::try_join!(group.place_order(complete), group.place_order(request(1))).unwrap();
     // If the group's statement had failed, the plain statement would have stored each order.
     let transactions = "SELECT count(DISTINCT xmin::text) FROM orders";
     let transactions: i64 = sqlx::query_scalar(transactions)
@@ -290,7 +298,7 @@ async fn a_request_a_group_and_the_repairer_store_the_same_row() {
 #[tokio::test]
 async fn the_repairer_completes_an_order_whose_version_an_operator_has_set() {
     let db = database().await;
-    let request = request(100, None);
+    let request = request(100);
     let order_id = request.id;
     place_order(&Outbox::new(db.clone()), &request)
         .await
@@ -304,13 +312,101 @@ async fn the_repairer_completes_an_order_whose_version_an_operator_has_set() {
     assert_eq!((order.status, order.version), (Cancelled, 2));
 }
 
+/// Repairs the order of `request`, as if the request had placed it `age` ago.
+async fn repair_order(db: &PgPool, request: &Request, age: Duration) {
+    let time = OffsetDateTime::now_utc() - age;
+    let created =
+        Order::new(request.id, &request.order, time).created(&request.order, &request.key);
+    let mut event = envelope(request.id, 1, &created).unwrap();
+    event.time = time.format(&Rfc3339).unwrap();
+    repair(db, &event).await.unwrap();
+}
+
+/// Repeats `request`, and returns the order that the client gets.
+async fn replayed_order(db: &PgPool, request: &Request) -> Uuid {
+    let retry = Request {
+        id: Uuid::now_v7(),
+        ..request.clone()
+    };
+    match place_order(&Outbox::new(db.clone()), &retry).await.unwrap() {
+        Placed::Replayed(order) => order.id,
+        Placed::New(order) => panic!("the retry has placed {order:?}"),
+    }
+}
+
+/// Runs the timeouts that the repairer has scheduled, and returns the orders that are then cancelled.
+async fn cancelled_after_timeouts(db: &PgPool) -> Vec<Uuid> {
+    let outbox = Outbox::new(db.clone());
+    let dispatcher = Dispatcher::new(outbox, timeout_handlers(), Default::default()).unwrap();
+    eventually(WAIT_TIMEOUT, "no timeout is left", async || {
+        dispatcher.run_once().await.unwrap();
+        let left = sqlx::query("SELECT FROM inbox_timeouts").fetch_all(db);
+        let left = left.await.unwrap().len();
+        (left == 0).then_some(()).ok_or(left)
+    })
+    .await;
+    let cancelled = "SELECT id FROM orders JOIN outbox_events ON aggregate_id = id::text
+                     WHERE status = 'cancelled' AND event_type = 'OrderCancelled' ORDER BY id";
+    sqlx::query_scalar(cancelled).fetch_all(db).await.unwrap()
+}
+
+#[tokio::test]
+async fn a_restored_key_is_as_old_as_its_order() {
+    let db = database().await;
+    let lost = request(100);
+    repair_order(&db, &lost, KEY_RETENTION / 2).await;
+
+    assert_eq!(replayed_order(&db, &lost).await, lost.id);
+    let has_same_age = "SELECT orders.created_at = key.created_at
+                        FROM orders JOIN idempotency_keys key ON order_id = id";
+    await_rows(&db, has_same_age, &["t"]).await;
+    assert!(cancelled_after_timeouts(&db).await.is_empty());
+}
+
+#[tokio::test]
+async fn of_the_orders_of_one_request_only_the_newest_stays_in_any_order_of_repair() {
+    let db = database().await;
+    let mut repeated = Vec::new();
+    for (key, repairs) in [("a", [0, 1, 2]), ("b", [2, 1, 0]), ("c", [1, 0, 2])] {
+        let requests = [(); 3].map(|()| request_with_key(100, key));
+        for n in repairs {
+            let age = Duration::from_secs(600 * (3 - n as u64));
+            repair_order(&db, &requests[n], age).await;
+        }
+        assert_eq!(replayed_order(&db, &requests[0]).await, requests[2].id);
+        repeated.extend([requests[0].id, requests[1].id]);
+    }
+    assert_eq!(cancelled_after_timeouts(&db).await, repeated);
+}
+
+#[tokio::test]
+async fn the_repairer_cancels_no_order_that_the_client_has_asked_for_or_that_is_declined() {
+    let db = database().await;
+    let a_moment = Duration::from_secs(60);
+    for (key, amount, age) in [
+        ("another-body", 200, a_moment),
+        ("expired", 100, KEY_RETENTION + a_moment),
+        ("declined", 100, a_moment),
+    ] {
+        let lost = request_with_key(100, key);
+        let newer = request_with_key(amount, key);
+        place_order(&Outbox::new(db.clone()), &newer).await.unwrap();
+        repair_order(&db, &lost, age).await;
+        if key == "declined" {
+            let decline = "status = 'declined', version = 2";
+            update_by_hand(&db, lost.id, decline).await.unwrap();
+        }
+        assert_eq!(replayed_order(&db, &newer).await, newer.id, "{key}");
+    }
+    assert!(cancelled_after_timeouts(&db).await.is_empty());
+}
+
 #[tokio::test]
 async fn a_group_shares_its_commit_but_not_its_keys_or_its_errors() {
     let db = database().await;
     let group = GroupCommit::new(Outbox::new(db.clone()));
-    let place = |amount, key| group.place_order(request(amount, key));
-    let placed =
-        tokio::try_join!(place(1, None), place(2, Some("key")), place(2, Some("key"))).unwrap();
+    let place = |amount, key| group.place_order(request_with_key(amount, key));
+    let placed = tokio::try_join!(place(1, "a"), place(2, "b"), place(2, "b")).unwrap();
     assert!(
         matches!(&placed, (Placed::New(_), Placed::New(a), Placed::Replayed(b)) if a.id == b.id),
         "{placed:?}"
@@ -320,7 +416,7 @@ async fn a_group_shares_its_commit_but_not_its_keys_or_its_errors() {
     );
     assert_eq!(commits.fetch_one(&db).await.unwrap(), (2, 1));
 
-    let (valid, invalid) = tokio::join!(place(1, None), place(0, None));
+    let (valid, invalid) = tokio::join!(place(1, "c"), place(0, "d"));
     assert!(valid.is_ok() && invalid.is_err(), "{valid:?} {invalid:?}");
 }
 
@@ -333,9 +429,8 @@ async fn a_group_without_a_connection_fails_as_one_and_does_not_queue_again() {
         .connect_lazy_with(options);
     let connection = db.acquire().await.unwrap();
     let group = std::sync::Arc::new(GroupCommit::new(Outbox::new(db)));
-    let place = |group: std::sync::Arc<GroupCommit>| async move {
-        group.place_order(request(1, None)).await
-    };
+    let place =
+        |group: std::sync::Arc<GroupCommit>| async move { group.place_order(request(1)).await };
     let requests: JoinSet<_> = std::iter::repeat_n(group, 20).map(place).collect();
     // The group gives up after six seconds. An order that queued for the pool again would wait for
     // six more, and would get this connection.

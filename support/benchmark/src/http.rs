@@ -1,4 +1,4 @@
-//! POST /orders, versus the same statement straight over SQL.
+//! POST /orders, versus one SQL statement that stores the same order, key and event.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use sqlx::{Connection, PgConnection};
 use test_support::{Service, free_port, http_client, wait_until};
 use uuid::Uuid;
 
-use super::{Bench, order_request};
+use super::{Bench, order_request, with_new_key};
 
 const CLIENTS: usize = 32;
 /// Connections to the database at which two cores store the most orders.
@@ -56,7 +56,7 @@ async fn order_service(
     let http = http_client();
     let url = service.url("/orders");
     let takes_orders = async || {
-        http.post(&url)
+        with_new_key(http.post(&url))
             .json(&order_request())
             .send()
             .await?
@@ -71,7 +71,7 @@ pub async fn http_throughput(service: &Service, duration: Duration) -> f64 {
     let http = http_client();
     let url = service.url("/orders");
     let post = async || {
-        http.post(&url)
+        with_new_key(http.post(&url))
             .json(&order_request())
             .send()
             .await
@@ -108,6 +108,8 @@ WITH placed AS (
     INSERT INTO orders (id, customer_id, status, amount, currency, version)
     VALUES ($1, gen_random_uuid(), 'pending', 12500, 'EUR', 1)
     RETURNING id, version
+), claimed AS (
+    INSERT INTO idempotency_keys (key, order_id, request) VALUES (gen_random_uuid(), $1, $2)
 )
 SELECT outbox_append('order', id, version, 'OrderCreated', $2, $3::text::jsonb, 1, $4) FROM placed";
 

@@ -8,7 +8,7 @@ use test_support::{Service, http_client};
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
-use crate::order_request;
+use crate::{order_request, with_new_key};
 
 #[derive(Default)]
 pub struct Responses {
@@ -40,7 +40,8 @@ async fn place_orders_with(
             tokio::time::sleep_until(due.into()).await;
         }
         let replica = replicas[n as usize % replicas.len()];
-        let request = http.post(replica.url("/orders")).json(&order()).send();
+        let request = with_new_key(http.post(replica.url("/orders")));
+        let request = request.json(&order()).send();
         requests.spawn(async move {
             let response = request.await.ok()?;
             let is_rejected =

@@ -24,7 +24,7 @@ use serde::Serialize;
 use test_support::terminal::{
     BOLD, DIM, GREEN, PLAIN, YELLOW, exit_code, print_line, step, step_with_progress,
 };
-use test_support::{Nats, Postgres, cargo, workspace};
+use test_support::{Nats, Postgres, RequestBuilder, cargo, workspace};
 use uuid::Uuid;
 
 /// Measure throughput and latency, in a release build
@@ -241,6 +241,11 @@ fn order_request() -> serde_json::Value {
     serde_json::json!({"customer_id": Uuid::new_v4(), "total": {"amount": 12500, "currency": "EUR"}})
 }
 
+/// The key is random, as a client's is, so its insert can touch any page of the keys' index.
+fn with_new_key(request: RequestBuilder) -> RequestBuilder {
+    request.header("idempotency-key", Uuid::new_v4().to_string())
+}
+
 #[tokio::main]
 async fn main() -> ExitCode {
     exit_code(bench(Options::parse()).await)
@@ -281,6 +286,7 @@ async fn bench(options: Options) -> anyhow::Result<()> {
         print_line!("Every part works. This build says nothing about speed.");
     } else {
         show(&bench.rows);
+        print_line!("{DIM}Each order over HTTP has an Idempotency-Key.{PLAIN}");
     }
     Ok(())
 }

@@ -105,7 +105,9 @@ fn show_client_commands(stack: &Stack) {
     let customer = Uuid::new_v4();
     print_line!("\n{BOLD}Place an order, read it, read its payment, cancel it:{PLAIN}\n");
     print_line!("  CUSTOMER={customer}");
+    print_line!("  KEY={}", Uuid::new_v4());
     print_line!("  curl -s {orders} -H 'content-type: application/json' \\");
+    print_line!("  -H \"idempotency-key: $KEY\" \\");
     print_line!(
         r#"  -d '{{"customer_id":"'$CUSTOMER'","total":{{"amount":12500,"currency":"EUR"}}}}'"#
     );

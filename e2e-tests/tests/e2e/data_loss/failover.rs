@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::{Drill, await_incident};
 use crate::support::WAIT_TIMEOUT;
-use crate::support::http::{order_of, send, try_send};
+use crate::support::http::{new_key, order_of, send, try_send};
 use crate::support::load::under_load;
 use crate::support::orders::paid;
 
@@ -92,7 +92,13 @@ async fn an_instance_that_starts_beside_a_broker_without_a_quorum_takes_orders()
         .await;
         for _ in 0..10 {
             let order = order_of(Uuid::new_v4());
-            let response = send(http_client().post(service.url("/orders")).json(&order)).await;
+            let response = send(
+                http_client()
+                    .post(service.url("/orders"))
+                    .headers(new_key())
+                    .json(&order),
+            )
+            .await;
             assert_eq!(response.status, 201, "{response:?}");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }

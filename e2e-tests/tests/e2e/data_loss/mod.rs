@@ -8,6 +8,7 @@ mod broker;
 mod consumer_database;
 mod durable;
 mod failover;
+mod keys;
 mod producer_database;
 mod staging_copy;
 

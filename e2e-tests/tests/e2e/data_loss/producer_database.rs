@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::{Drill, Services, await_incident, eventually, restore, save};
 use crate::support::WAIT_TIMEOUT;
 use crate::support::health::{await_healthy, await_unhealthy};
-use crate::support::http::{order_of, send};
+use crate::support::http::{new_key, order_of, send};
 use crate::support::orders::place_at_first_try;
 
 /// The backup predates the payments.
@@ -77,7 +77,9 @@ async fn a_cancellation_waits_for_a_paused_broker_after_a_restore_and_new_orders
     orders.extend(drill.place(1).await);
     let pause_ends = Instant::now() + Duration::from_secs(4);
     while Instant::now() < pause_ends {
-        let place = http_client().post(drill.pair.orders[0].url("/orders"));
+        let place = http_client()
+            .post(drill.pair.orders[0].url("/orders"))
+            .headers(new_key());
         let (is_cancelled, placed) = tokio::join!(
             try_cancel(&drill, order),
             send(place.json(&order_of(Uuid::new_v4()))),

@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::Drill;
 use crate::support::WAIT_TIMEOUT;
 use crate::support::health::await_unhealthy;
-use crate::support::http::{order_of, send};
+use crate::support::http::{new_key, order_of, send};
 use crate::support::orders::paid;
 use crate::support::outboxctl::orders_ctl;
 
@@ -152,9 +152,14 @@ async fn a_staging_copy_touches_none_of_productions_orders_and_says_why() {
         await_refusal(copy).await;
     }
     let order = order_of(Uuid::new_v4());
-    send(http_client().post(copies[0].url("/orders")).json(&order))
-        .await
-        .problem(503);
+    send(
+        http_client()
+            .post(copies[0].url("/orders"))
+            .headers(new_key())
+            .json(&order),
+    )
+    .await
+    .problem(503);
     orders.extend(drill.place_paid(10).await);
     drill.assert_recovered(&orders).await;
     let copied_orders = PgPool::connect(&orders_url).await.unwrap();
@@ -178,7 +183,13 @@ async fn production_waits_for_a_copy_that_got_in_first_and_then_reports_its_even
     let copy = start(&pair, "order-service", &copy_url).await;
     copy.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     let order = order_of(Uuid::new_v4());
-    let response = send(http_client().post(copy.url("/orders")).json(&order)).await;
+    let response = send(
+        http_client()
+            .post(copy.url("/orders"))
+            .headers(new_key())
+            .json(&order),
+    )
+    .await;
     assert_eq!(response.status, 201);
     let copy_db = PgPool::connect(&copy_url).await.unwrap();
     await_rows(

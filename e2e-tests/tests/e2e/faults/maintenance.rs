@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::health::{await_healthy, await_unhealthy};
-use crate::support::http::{await_listening, order_of, send, try_send};
+use crate::support::http::{await_listening, new_key, order_of, send, try_send};
 use crate::support::load::{assert_no_failed_attempts, single_attempt_pair, under_load};
 use crate::support::role::start_as_services;
 
@@ -239,6 +239,7 @@ async fn readiness_fails_while_clients_cannot_place_orders() {
         send(
             http_client()
                 .post(service.url("/orders"))
+                .headers(new_key())
                 .json(&order_of(Uuid::new_v4())),
         )
         .await
@@ -326,6 +327,7 @@ async fn health_status_fails_while_a_full_stream_refuses_events() {
         let order = send(
             http_client()
                 .post(pair.orders[0].url("/orders"))
+                .headers(new_key())
                 .json(&order_of(Uuid::new_v4())),
         )
         .await;

@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::http::{connect, order_of, raw_post, send, try_send};
+use crate::support::http::{connect, new_key, order_of, raw_post, send, try_send};
 use crate::support::load::{assert_no_failed_attempts, single_attempt_pair, under_load};
 
 fn libfaketime() -> Option<PathBuf> {
@@ -271,6 +271,7 @@ async fn assert_exits_on_panic(task: &str, point: &str) {
         let mut orders = Vec::new();
         while let Ok(response) = try_send(
             http.post(service.url("/orders"))
+                .headers(new_key())
                 .json(&order_of(Uuid::new_v4())),
         )
         .await

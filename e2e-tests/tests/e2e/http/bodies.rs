@@ -26,7 +26,7 @@ fn order_with(customer: Uuid, field: &str, json: &str) -> String {
 
 async fn assert_invalid(orders: &SharedService, body: &str, fields: &[&str]) {
     let request = orders
-        .post("/orders")
+        .post_order()
         .header("content-type", "application/json")
         .body(body.to_owned());
     let response = send(request).await;
@@ -260,7 +260,7 @@ async fn no_damaged_body_makes_the_service_fail() {
         let text = String::from_utf8_lossy(&body).into_owned();
         let response = send_repeating_503(
             orders
-                .post("/orders")
+                .post_order()
                 .header("content-type", "application/json")
                 .body(body),
         )

@@ -4,10 +4,13 @@ use futures::future::join_all;
 use reqwest::RequestBuilder;
 use reqwest::header::HeaderValue;
 use serde_json::{Value, json};
+use sqlx::PgPool;
 use test_support::requests::send_repeating_503;
+use test_support::{await_rows, http_client};
 use uuid::Uuid;
 
-use crate::support::http::{Response, SharedService, order_of, send};
+use crate::support::WAIT_TIMEOUT;
+use crate::support::http::{Response, SharedService, order_of, send, start_without_broker};
 
 fn new_key() -> String {
     format!("key-{}", Uuid::new_v4())
@@ -192,7 +195,7 @@ async fn a_request_that_was_refused_does_not_use_up_its_key() {
 }
 
 #[tokio::test]
-async fn two_keys_and_no_key_are_orders_of_their_own() {
+async fn different_keys_are_orders_of_their_own() {
     let orders = SharedService::order_service().await;
     let customer = Uuid::new_v4();
     let key = new_key();
@@ -202,9 +205,51 @@ async fn two_keys_and_no_key_are_orders_of_their_own() {
             &place(&orders, &key, &order_of(customer)).await
         ));
     }
-    orders.place(&order_of(customer)).await;
-    orders.place(&order_of(customer)).await;
-    assert_eq!(orders.orders_and_events_of(customer).await, (5, 5));
+    assert_eq!(orders.orders_and_events_of(customer).await, (3, 3));
+}
+
+#[tokio::test]
+async fn a_request_without_a_key_gets_400_with_an_example_that_works() {
+    for group_commit in ["off", "on"] {
+        let settings = [("GROUP_COMMIT", group_commit)];
+        let (service, database) = start_without_broker("order-service", &settings).await;
+        let db = PgPool::connect(&database).await.unwrap();
+        let body = order_of(Uuid::new_v4());
+        let request = || http_client().post(service.url("/orders")).json(&body);
+
+        let problem = send_repeating_503(request()).await.problem(400);
+        await_rows(&db, "SELECT count(*) FROM orders", &["0"]).await;
+
+        let example = problem["detail"].as_str().unwrap().split('`').nth(1);
+        let (name, key) = example.unwrap().split_once(": ").unwrap();
+        let placed = send_repeating_503(request().header(name, key)).await;
+        assert_eq!(placed.status, 201, "{placed:?}");
+    }
+}
+
+#[tokio::test]
+async fn an_order_that_commits_after_its_503_is_not_placed_again_by_the_retry() {
+    let settings = [
+        ("HTTP_RESPONSE_TIMEOUT", "1s"),
+        ("DATABASE_LOCK_TIMEOUT", "10m"),
+    ];
+    let (service, database) = start_without_broker("order-service", &settings).await;
+    service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+    let db = PgPool::connect(&database).await.unwrap();
+    let body = order_of(Uuid::new_v4());
+    let request = || {
+        let request = http_client().post(service.url("/orders"));
+        request.header("idempotency-key", "stalled").json(&body)
+    };
+
+    let lock = db.begin_with("BEGIN; LOCK orders").await.unwrap();
+    let problem = send(request()).await.problem(503).to_string();
+    assert!(problem.contains("may have committed"), "{problem}");
+    lock.rollback().await.unwrap();
+    await_rows(&db, "SELECT count(*) FROM orders", &["1"]).await;
+
+    assert!(is_replayed(&send_repeating_503(request()).await));
+    await_rows(&db, "SELECT count(*) FROM orders", &["1"]).await;
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use test_support::{Nats, Service, http_client, new_database};
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::http::{send, start_without_broker};
+use crate::support::http::{new_key, send, start_without_broker};
 use crate::support::orders::paid;
 
 #[tokio::test]
@@ -42,11 +42,12 @@ async fn the_api_docs_ui_loads_nothing_from_other_origins() {
 }
 
 #[tokio::test]
-async fn the_document_warns_of_a_repeated_request_without_a_key() {
+async fn the_document_requires_a_key_for_an_order() {
     let (service, _) = start_without_broker("order-service", &[]).await;
     let document = send(http_client().get(service.url("/openapi.json"))).await;
-    let description = document.json()["paths"]["/orders"]["post"]["description"].to_string();
-    assert!(description.contains("places two orders"), "{description}");
+    let key = &document.json()["paths"]["/orders"]["post"]["parameters"][0];
+    assert_eq!(key["name"], "idempotency-key", "{key}");
+    assert_eq!(key["required"], true, "{key}");
 }
 
 #[tokio::test]
@@ -65,7 +66,8 @@ async fn a_service_accepts_the_example_of_its_body() {
         let example = &operation["requestBody"]["content"]["application/json"]["example"];
 
         let url = service.url(&path.replace("{id}", &Uuid::now_v7().to_string()));
-        let response = send(http_client().request(method, url).json(example)).await;
+        let request = http_client().request(method, url).headers(new_key());
+        let response = send(request.json(example)).await;
 
         assert_eq!(response.status, 201, "{name}: {}", response.body);
     }

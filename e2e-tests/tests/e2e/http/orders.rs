@@ -15,7 +15,9 @@ use tokio::io::AsyncWriteExt;
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::http::{Response, SharedService, connect, order_of, raw_post, send, send_raw};
+use crate::support::http::{
+    Response, SharedService, connect, new_key, order_of, raw_post, send, send_raw,
+};
 
 fn id_of(order: &Value) -> &str {
     order["id"].as_str().expect("an order has an id")
@@ -49,7 +51,7 @@ async fn cancel(orders: &SharedService, id: &str) -> Response {
 async fn a_placed_order_is_returned_in_full_and_found_at_its_location() {
     let orders = SharedService::order_service().await;
     let body = order_of(Uuid::new_v4());
-    let response = send_repeating_503(orders.post("/orders").json(&body)).await;
+    let response = send_repeating_503(orders.post_order().json(&body)).await;
     assert_eq!(response.status, 201, "{response:?}");
     assert_eq!(response.header("content-type"), Some("application/json"));
     assert_eq!(response.header("idempotency-replayed"), None);
@@ -94,7 +96,9 @@ async fn a_placed_order_is_returned_in_full_and_found_at_its_location() {
 async fn an_order_and_its_event_are_written_together() {
     let orders = SharedService::order_service().await;
     let body = order_of(Uuid::new_v4());
-    let order = orders.place(&body).await;
+    let key = Uuid::new_v4().to_string();
+    let request = orders.post("/orders").header("idempotency-key", &key);
+    let order = send_repeating_503(request.json(&body)).await.json();
     let event = sqlx::query_as::<_, (String, i64, String, i32, Value, bool)>(
         "SELECT e.event_type, e.aggregate_sequence, e.aggregate_type, e.event_version, e.payload, d.published_at IS NULL
          FROM outbox_events e JOIN outbox_deliveries d USING (event_id) WHERE e.aggregate_id = $1::text",
@@ -104,7 +108,9 @@ async fn an_order_and_its_event_are_written_together() {
         .fetch_all(&mut orders.db().await)
         .await
         .unwrap();
-    let payload = json!({"order_id": order["id"], "customer_id": body["customer_id"], "total": body["total"]});
+    let payload = json!({
+        "order_id": order["id"], "customer_id": body["customer_id"], "total": body["total"], "idempotency_key": key,
+    });
     assert_eq!(
         events,
         [(
@@ -200,7 +206,7 @@ async fn every_event_carries_its_requests_correlation_id_and_trace() {
     let orders = SharedService::order_service().await;
     let trace = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
     let place = orders
-        .post("/orders")
+        .post_order()
         .header("x-request-id", "placing")
         .header("traceparent", trace);
     let order = send_repeating_503(place.json(&order_of(Uuid::new_v4())))
@@ -365,7 +371,7 @@ async fn orders_of_the_same_instant_are_on_one_page_each() {
 async fn a_page_holds_the_limit_and_a_cursor_only_if_more_orders_follow() {
     let orders = SharedService::order_service().await;
     let customer = Uuid::new_v4();
-    let requests = (0..21).map(|_| orders.post("/orders").json(&order_of(customer)));
+    let requests = (0..21).map(|_| orders.post_order().json(&order_of(customer)));
     for response in join_all(requests.map(send_repeating_503)).await {
         assert_eq!(response.status, 201, "{response:?}");
     }
@@ -438,6 +444,7 @@ async fn a_resource_without_parameters_refuses_every_parameter() {
         orders.post(&format!("{path}/cancel?dry_run=true")),
         orders
             .post("/orders?dry_run=true")
+            .headers(new_key())
             .json(&order_of(customer)),
     ] {
         let problem = send(request).await.problem(400);

@@ -15,7 +15,7 @@ use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::health::{await_healthy, await_unhealthy};
-use crate::support::http::{Response, order_of, send, start_without_broker};
+use crate::support::http::{Response, new_key, order_of, send, start_without_broker};
 use crate::support::orders::place_at_first_try;
 
 /// The default of the setting of this name.
@@ -353,6 +353,7 @@ async fn clients_that_give_up_on_a_locked_table_fail_readiness() {
         .unwrap();
     let request = http_client()
         .post(service.url("/orders"))
+        .headers(new_key())
         .json(&order_of(Uuid::new_v4()));
     let impatient = request.timeout(Duration::from_secs(2)).send().await;
     assert!(impatient.is_err_and(|error| error.is_timeout()));
@@ -385,6 +386,7 @@ async fn an_overloaded_service_sheds_requests_and_stores_exactly_the_accepted_or
         .map(|_| {
             send(
                 http.post(service.url("/orders"))
+                    .headers(new_key())
                     .json(&order_of(Uuid::new_v4())),
             )
         })

@@ -16,7 +16,7 @@ use test_support::{
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::http::order_of;
+use crate::support::http::{new_key, order_of};
 use crate::support::monitoring::{alerts, dashboard_queries, read, without_variables};
 use crate::support::nats_users::config_with;
 use crate::support::orders::publish_order_created;
@@ -186,6 +186,7 @@ impl Fixture {
     async fn place_on_isolated(&self) -> Option<StatusCode> {
         let order = http_client()
             .post(self.isolated.url("/orders"))
+            .headers(new_key())
             .json(&order_of(Uuid::new_v4()));
         order.send().await.ok().map(|response| response.status())
     }

@@ -7,6 +7,7 @@ use test_support::{eventually, http_client};
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
+use crate::support::http::new_key;
 use crate::support::orders::refuse_charges_of;
 
 /// Places an order as part of a trace.
@@ -15,6 +16,7 @@ async fn place_traced(pair: &Pair, amount: i64, correlation_id: &str) -> Order {
         json!({"customer_id": Uuid::new_v4(), "total": {"amount": amount, "currency": "EUR"}});
     let request = http_client()
         .post(pair.orders[0].url("/orders"))
+        .headers(new_key())
         .json(&body);
     let request = request.header(
         "traceparent",

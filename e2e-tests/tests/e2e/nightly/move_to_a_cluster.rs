@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::cluster::await_current_replicas;
-use crate::support::http::{order_of, send};
+use crate::support::http::{new_key, order_of, send};
 use crate::support::load::await_more_paid_orders;
 use crate::support::nats_users::{ALL_USERS, OPERATOR, config_with, pair_with_users};
 use crate::support::outboxctl::orders_ctl;
@@ -116,7 +116,7 @@ async fn place_orders_during<T>(
 ) -> (BTreeSet<Uuid>, T) {
     let http = http_client();
     let place = async || -> Uuid {
-        let request = http.post(target.borrow().as_str());
+        let request = http.post(target.borrow().as_str()).headers(new_key());
         let response = send(request.json(&order_of(Uuid::new_v4()))).await;
         assert_eq!(response.status, 201, "{response:?}");
         serde_json::from_value(response.json()["id"].clone()).unwrap()

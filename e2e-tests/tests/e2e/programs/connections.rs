@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use super::settings::{databases_of_a_role, orders_are_paid, pair_with};
 use crate::support::WAIT_TIMEOUT;
-use crate::support::http::{order_of, send};
+use crate::support::http::{new_key, order_of, send};
 use crate::support::orders::place_at_first_try;
 
 const CLIENTS: usize = 20;
@@ -31,6 +31,7 @@ async fn load(services: &[Service], is_done: impl Fn() -> bool) -> (BTreeSet<Uui
             responses.push(
                 send(
                     http.post(service.url("/orders"))
+                        .headers(new_key())
                         .json(&order_of(Uuid::new_v4())),
                 )
                 .await,
@@ -118,6 +119,7 @@ async fn at_a_connection_limit_the_instances_are_slower_and_keep_working() {
             let response = send(
                 http_client()
                     .post(service.url("/orders"))
+                    .headers(new_key())
                     .json(&order_of(Uuid::new_v4())),
             )
             .await;

@@ -14,7 +14,7 @@ use test_support::{Nats, Postgres, eventually, free_port, http_client};
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::http::{order_of, raw_post, send, send_raw, start_without_broker};
+use crate::support::http::{new_key, order_of, raw_post, send, send_raw, start_without_broker};
 
 #[tokio::test]
 async fn an_invalid_setting_of_payment_service_is_one_line_that_names_it() {
@@ -142,9 +142,10 @@ async fn a_rolling_update_behind_a_load_balancer_fails_no_request() {
                     .find(|n| is_ready[*n].load(Ordering::Relaxed));
                 let service = &pair.orders[ready.expect("one instance is ready")];
                 // On a new connection, and on one that is kept.
+                let key = format!("idempotency-key: {}\r\n", Uuid::new_v4());
                 let placed = send_raw(
                     service.http_address(),
-                    &raw_post(order_of(Uuid::new_v4()).to_string().as_bytes(), ""),
+                    &raw_post(order_of(Uuid::new_v4()).to_string().as_bytes(), &key),
                 )
                 .await;
                 assert_eq!(placed.status, 201, "{placed:?}");
@@ -195,6 +196,7 @@ async fn five_replicas_of_each_service_can_start_at_once() {
         let placed = send(
             http_client()
                 .post(replica.url("/orders"))
+                .headers(new_key())
                 .json(&order_of(Uuid::new_v4())),
         )
         .await;

@@ -15,7 +15,7 @@ use test_support::{Nats, Postgres, await_rows, eventually, http_client, private_
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::http::{order_of, send};
+use crate::support::http::{new_key, order_of, send};
 use crate::support::orders::paid;
 
 const MARKER: &str = "hunter2";
@@ -128,7 +128,9 @@ async fn no_payload_and_no_bearer_token_is_logged_or_exported_in_any_encoding() 
             .await;
         let mut order = order_of(Uuid::new_v4());
         order["payment_method"] = token.clone().into();
-        let place = http_client().post(pair.orders[0].url("/orders"));
+        let place = http_client()
+            .post(pair.orders[0].url("/orders"))
+            .headers(new_key());
         assert_eq!(
             send(place.bearer_auth(&token).json(&order)).await.status,
             201

@@ -14,7 +14,7 @@ use test_support::{Nats, Postgres, eventually, http_client};
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::http::{order_of, send, start_without_broker};
+use crate::support::http::{new_key, order_of, send, start_without_broker};
 
 /// Some orders are paid, and one is refunded.
 pub async fn orders_are_paid(pair: &Pair) {
@@ -172,6 +172,7 @@ async fn a_row_of_a_newer_release_is_a_500_that_is_logged_once() {
     let order = send(
         http_client()
             .post(service.url("/orders"))
+            .headers(new_key())
             .json(&order_of(Uuid::new_v4())),
     )
     .await

@@ -1,6 +1,7 @@
 //! HTTP test helpers.
 
 use e2e_tests::Service;
+use reqwest::header::HeaderMap;
 use reqwest::{Client, Method, RequestBuilder};
 use serde_json::{Value, json};
 use sqlx::{Connection, PgConnection};
@@ -58,13 +59,18 @@ impl SharedService {
         self.http.post(self.service.url(path))
     }
 
+    /// A `POST /orders` with a new key, and without a body yet.
+    pub fn post_order(&self) -> RequestBuilder {
+        self.post("/orders").headers(new_key())
+    }
+
     pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
         self.http.request(method, self.service.url(path))
     }
 
     /// Places an order, which must succeed.
     pub async fn place(&self, body: &Value) -> Value {
-        let response = send_repeating_503(self.post("/orders").json(body)).await;
+        let response = send_repeating_503(self.post_order().json(body)).await;
         assert_eq!(response.status, 201, "{response:?}");
         response.json()
     }
@@ -98,6 +104,14 @@ impl Drop for SharedService {
 /// A valid `POST /orders` body.
 pub fn order_of(customer: Uuid) -> Value {
     json!({"customer_id": customer, "total": {"amount": 12500, "currency": "EUR"}})
+}
+
+/// The header `Idempotency-Key`, with a key that no other request has.
+pub fn new_key() -> HeaderMap {
+    let key = Uuid::new_v4().to_string().parse().expect("a UUID is ASCII");
+    let mut headers = HeaderMap::new();
+    headers.insert("idempotency-key", key);
+    headers
 }
 
 /// A raw `POST /orders` with `connection: close`.

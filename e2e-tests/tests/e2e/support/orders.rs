@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use test_support::{await_rows, http_client};
 use uuid::Uuid;
 
-use super::http::{order_of, send};
+use super::http::{new_key, order_of, send};
 
 pub async fn paid(pair: &Pair) -> Order {
     let order = pair.place(100, "EUR").await;
@@ -16,7 +16,9 @@ pub async fn paid(pair: &Pair) -> Order {
 
 /// Places an order, and fails on a 503, after which [`Pair::place`] would try again.
 pub async fn place_at_first_try(pair: &Pair) -> Order {
-    let request = http_client().post(pair.orders[0].url("/orders"));
+    let request = http_client()
+        .post(pair.orders[0].url("/orders"))
+        .headers(new_key());
     let response = send(request.json(&order_of(Uuid::new_v4()))).await;
     assert_eq!(response.status, 201, "{response:?}");
     serde_json::from_str(&response.body).expect("the body is an order")
