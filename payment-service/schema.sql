@@ -112,13 +112,15 @@ CREATE TABLE payments (
     -- concurrent look-up cannot mark the order as paid while its refund is on the way.
     refund_requested_at timestamptz,
     -- Why the customer does not have the money back. While this is set, the alert ChargesNotRefunded
-    -- fires. It is cleared when the gateway has accepted a refund, or holds no money.
+    -- fires. It is cleared when the gateway has accepted a refund, holds no money, or has an open dispute.
     refund_error        text,
     -- Set by `payment-service write-off`, or inherited from an intent that was written off. From then
     -- on the service requests no refund for this payment, and no longer reports one as missing.
     -- Such a charge must not pay for the order, so the command refuses a pending payment that has no
     -- `refund_requested_at`.
     written_off_at      timestamptz,
+    -- When a look-up last showed an open dispute. No refund is possible then, so none is overdue.
+    disputed_at         timestamptz,
 
     -- The sequence of the payment's last event. A pending payment has no event yet, and has version 0.
     version             bigint      NOT NULL,
@@ -136,8 +138,24 @@ CREATE TABLE payments (
     CONSTRAINT payments_version_counts_events CHECK (version >= 0 AND (version = 0) = (status = 'pending'))
 );
 
+-- A webhook about a dispute, or about a refund from the dashboard, names only the charge. A hash index
+-- takes an id of any length.
+CREATE INDEX payments_by_charge ON payments USING hash (charge_id);
+
 ----------------------------------------------------------------------------------------------------
 -- Safeguards for the intents
+
+-- The settings with which an instance may record an intent and call the gateway. All rows name the same
+-- account, for example with its old and its new API key. src/guard.rs explains how a row gets here.
+CREATE TABLE accepted_gateways (
+    -- The SHA-256 of the URL and the API key, or the word sandbox.
+    fingerprint      text        PRIMARY KEY,
+    is_sandbox       boolean     NOT NULL,
+    -- True if the gateway moves no money before the intent has the charge's id.
+    prepares_charges boolean     NOT NULL,
+    -- When an operator last confirmed a move. Older payments belong to another account.
+    moved_at         timestamptz
+);
 
 -- Returns true if the order has a payment, and so must get no intent. This is a function so that it
 -- can insist on the index. A plan that was cached while the table was empty would otherwise scan
@@ -207,8 +225,9 @@ LANGUAGE sql STABLE AS $$
     WHERE refund_requested_at IS NOT NULL AND (refund_error IS NOT NULL OR status NOT IN ('declined', 'refunded'))
       AND written_off_at IS NULL
       -- A gateway accepts a refund within seconds, but a bank takes days to complete a refund, or a
-      -- charge that can no longer be cancelled. Nobody can speed that up.
-      AND (refund_error IS NOT NULL OR refund_requested_at
+      -- charge that can no longer be cancelled. Nobody can speed that up. An open dispute is looked up
+      -- every ten minutes, so it holds the alert back only while the gateway keeps showing it.
+      AND (refund_error IS NOT NULL OR greatest(refund_requested_at, disputed_at + interval '1 hour')
            < now() - CASE status WHEN 'captured' THEN interval '5 minutes' ELSE interval '14 days' END)
     UNION ALL
     -- A failed call to the gateway is retried without end, and stores nothing. So if the customer has

@@ -138,6 +138,13 @@ impl MockGateway {
         self
     }
 
+    /// Adds the optional field `refund_pending` to each look-up.
+    #[must_use]
+    pub fn showing_pending_refunds(self) -> Self {
+        self.server.books().ledger.shows_pending_refunds = true;
+        self
+    }
+
     /// The server's URL.
     pub fn url(&self) -> &str {
         &self.url

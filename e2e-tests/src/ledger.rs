@@ -51,6 +51,8 @@ pub(crate) enum Outcome {
 #[derive(Default)]
 pub(crate) struct Ledger {
     charges: Vec<LedgerCharge>,
+    /// Whether a look-up has the optional field `refund_pending`.
+    pub shows_pending_refunds: bool,
 }
 
 const PAGE_SIZE: usize = 10;
@@ -152,11 +154,20 @@ impl Ledger {
 
     /// The response to `GET /charges?payment_id=…`.
     pub fn look_up(&mut self, payment_id: Uuid) -> Value {
-        let charges = self
+        let shows_pending_refunds = self.shows_pending_refunds;
+        let mut charges = Vec::new();
+        for charge in self
             .charges()
             .iter()
-            .filter(|charge| charge.payment_id == payment_id);
-        json!({"charges": charges.map(LedgerCharge::to_json).collect::<Vec<_>>()})
+            .filter(|charge| charge.payment_id == payment_id)
+        {
+            let mut entry = charge.to_json();
+            if shows_pending_refunds {
+                entry["refund_pending"] = matches!(charge.next, Some((_, "refunded"))).into();
+            }
+            charges.push(entry);
+        }
+        json!({"charges": charges})
     }
 
     /// The response to `GET /charges?after=…`.

@@ -4,6 +4,7 @@
 //! - It replays the first response to an idempotency key, even a 400 or a 500.
 //! - Its search is an hour behind, and its list has the newest intents first.
 //! - A customer can pay an intent after a failed attempt, and a bank can send a refund back.
+//! - A refund can be pending, and a customer can dispute a charge.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -38,6 +39,7 @@ pub enum Step {
     Refund,
     List,
     Search,
+    ListDisputes,
 }
 
 /// A request that the fake has received.
@@ -71,6 +73,8 @@ pub enum StripeReply {
     Error(u16, &'static str),
     /// A confirmation fails with this decline code.
     Declined(&'static str),
+    /// A refund is accepted, and stays pending.
+    RefundPending,
     /// A confirmation needs 3-D Secure. At each of these times, the customer does something.
     RequiresAction(&'static [TimedChange]),
 }
@@ -152,7 +156,7 @@ impl FakeStripe {
     }
 
     /// Sends payment-service a webhook about the confirmed intent of an order, or about that intent's
-    /// charge or last refund. Returns the status.
+    /// charge, dispute or last refund. Returns the status.
     pub async fn notify(
         &self,
         service: &Service,
@@ -165,6 +169,15 @@ impl FakeStripe {
             .context("the order has no confirmed intent")?;
         let object = intent.webhook_object(event_type);
         Ok(send_event(service, event_type, &object, WEBHOOK_SECRET, 0).await?)
+    }
+
+    /// Sends payment-service a thin event, which has only the id of its object. Returns the status.
+    pub async fn notify_thinly(&self, service: &Service) -> reqwest::Result<u16> {
+        let body = json!({
+            "id": "evt_1", "object": "v2.core.event", "type": "v1.charge.refunded",
+            "related_object": {"id": "ch_1", "type": "charge", "url": "/v1/charges/ch_1"},
+        });
+        send_signed(service, &body, WEBHOOK_SECRET, 0).await
     }
 
     /// Every intent, oldest first.
@@ -206,7 +219,16 @@ async fn send_event(
     secret: &str,
     age: u64,
 ) -> reqwest::Result<u16> {
-    let body = json!({"type": event_type, "data": {"object": object}});
+    let body = json!({"object": "event", "type": event_type, "data": {"object": object}});
+    send_signed(service, &body, secret, age).await
+}
+
+async fn send_signed(
+    service: &Service,
+    body: &Value,
+    secret: &str,
+    age: u64,
+) -> reqwest::Result<u16> {
     let time = unix_time() - age;
     let key = hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
     let tag = hmac::sign(&key, format!("{time}.{body}").as_bytes());
@@ -270,6 +292,7 @@ async fn handle(
         (Method::GET, ["payment_intents"]) => (Step::List, None),
         (Method::GET, ["payment_intents", "search"]) => (Step::Search, None),
         (Method::GET, ["payment_intents", id]) => (Step::Retrieve, Some(*id)),
+        (Method::GET, ["disputes"]) => (Step::ListDisputes, None),
         _ => return error(404, "unknown_route"),
     };
     let key = headers
@@ -386,6 +409,7 @@ impl Books {
                 response
             }
             Step::List => self.list(&request.form),
+            Step::ListDisputes => self.list_disputes(&request.form),
             Step::Search => self.search(&request.form),
             _ => match self.find(request.intent_id.as_deref()) {
                 Some(intent) => apply_to_intent(intent, request, reply),
@@ -403,6 +427,20 @@ impl Books {
         let page = newest_first.by_ref().take(limit.unwrap_or(10));
         let data: Vec<Value> = page.map(StripeIntent::to_json).collect();
         ok(json!({"data": data, "has_more": newest_first.next().is_some()}))
+    }
+
+    fn list_disputes(&self, query: &HashMap<String, String>) -> Response {
+        let data: Vec<Value> = self
+            .intents
+            .iter()
+            .filter(|intent| {
+                query
+                    .get("payment_intent")
+                    .is_none_or(|id| *id == intent.id)
+            })
+            .filter_map(StripeIntent::dispute_to_json)
+            .collect();
+        ok(json!({"data": data, "has_more": false}))
     }
 
     fn search(&self, query: &HashMap<String, String>) -> Response {
@@ -440,15 +478,22 @@ fn apply_to_intent(intent: &mut StripeIntent, request: &Request, reply: StripeRe
         (Step::Confirm, _) => intent.status = "succeeded",
         (Step::Cancel, _) if !intent.status.starts_with("requires_") => return unexpected_state(),
         (Step::Cancel, _) => intent.cancel(),
+        (Step::Refund, _) if intent.is_withheld_by_dispute() => {
+            return error(400, "charge_disputed");
+        }
         (Step::Refund, _) if !intent.is_refundable() => {
             return error(400, "charge_already_refunded");
         }
         (Step::Refund, _) => {
-            intent.refunds.push("succeeded");
+            let status = match reply {
+                StripeReply::RefundPending => "pending",
+                _ => "succeeded",
+            };
+            intent.refunds.push(status);
             intent.api_refunds += 1;
             let payment_id = request.form.get("metadata[payment_id]");
             intent.refund_payment_id = payment_id.and_then(|id| id.parse().ok());
-            return ok(json!({"id": "re_1", "status": "succeeded"}));
+            return ok(json!({"id": "re_1", "status": status}));
         }
         _ => {}
     }

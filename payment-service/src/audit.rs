@@ -306,11 +306,15 @@ impl<'a> Audit<'a> {
                 wants_refund
                     || matches!(
                         charge,
-                        ChargeStatus::Captured | ChargeStatus::RefundFailed(_)
+                        ChargeStatus::Captured
+                            | ChargeStatus::Disputed
+                            | ChargeStatus::RefundFailed(_)
                     )
             }
             Status::Declined | Status::Refunded => {
-                !holds_money(charge) || (wants_refund && *charge == ChargeStatus::RefundPending)
+                let is_waiting =
+                    matches!(charge, ChargeStatus::RefundPending | ChargeStatus::Disputed);
+                !holds_money(charge) || (wants_refund && is_waiting)
             }
         };
         if !agrees {

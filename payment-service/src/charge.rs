@@ -15,6 +15,8 @@
 //! the retry charges. But both calls carry the payment's id as their *idempotency key*, the value
 //! by which a gateway recognises a repeated request, so the gateway takes the money only once.
 
+use std::sync::Arc;
+
 use outbox_core::{ExternalHandler, HandlerError, Received, Transaction};
 
 use crate::charge_intent::{self, ChargeIntents, Intent};
@@ -63,7 +65,7 @@ impl ExternalHandler<OrderCreated> for ChargeHandler {
 impl ChargeHandler {
     pub fn new(settlement: Settlement) -> Self {
         Self {
-            intents: ChargeIntents::new(settlement.db.clone()),
+            intents: ChargeIntents::new(settlement.db.clone(), Arc::clone(&settlement.guard)),
             settlement,
         }
     }
@@ -125,7 +127,7 @@ impl ChargeHandler {
         if !intent.may_have_earlier_call {
             return Ok(None);
         }
-        self.settlement.gateway.look_up(&intent.query()).await
+        intent.account.gateway.look_up(&intent.query()).await
     }
 
     /// Asks the gateway for the money. `prepared_id` names a charge that an earlier call has
@@ -148,7 +150,7 @@ impl ChargeHandler {
         };
         // Some gateways, such as Stripe, create a charge in one request and confirm the charge in a
         // second. They use `self.intents` to store the charge's id between the two requests.
-        let gateway = &self.settlement.gateway;
+        let gateway = &intent.account.gateway;
         match gateway.charge(&request, &self.intents).await {
             Ok(charge) => Ok(Report::Charge(charge)),
             Err(GatewayError::Rejected(reason)) => self.on_rejection(intent, reason).await,

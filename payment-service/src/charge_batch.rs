@@ -37,25 +37,33 @@ use uuid::Uuid;
 
 use crate::charge::ChargeHandler;
 use crate::charge_intent::{self, Intent, IntentRow};
+use crate::guard::Account;
 use crate::orders::OrderCreated;
 use crate::payment::{Payment, Report};
+use crate::settlement::Settlement;
 
 /// Has the same effect as the handler inside, with fewer statements.
 pub struct Batched {
     handler: ChargeHandler,
+    settlement: Settlement,
     intents: Batcher<Event, Option<IntentRow>, sqlx::Error>,
 }
 
-/// A copy of an event, which the batcher's task can own.
-type Event = (Arc<Envelope>, OrderCreated);
+/// A copy of an event, which the batcher's task can own, and the account that is to charge it.
+type Event = (Arc<Envelope>, OrderCreated, Arc<Account>);
 
 impl Batched {
-    pub fn new(handler: ChargeHandler, db: PgPool) -> Self {
+    pub fn new(handler: ChargeHandler, settlement: Settlement) -> Self {
+        let db = settlement.db.clone();
         let intents = Batcher::spawn(move |events: Vec<Event>| {
             let db = db.clone();
             async move { with_db_timeout(insert_intents(&db, &events)).await }
         });
-        Self { handler, intents }
+        Self {
+            handler,
+            settlement,
+            intents,
+        }
     }
 }
 
@@ -63,10 +71,15 @@ impl ExternalHandler<OrderCreated> for Batched {
     type Output = Option<(Intent, Report)>;
 
     async fn call(&self, event: &Received<OrderCreated>) -> Result<Self::Output, HandlerError> {
-        let copy = (Arc::clone(&event.envelope), event.data.clone());
+        let account = self.settlement.account().await?;
+        let copy = (
+            Arc::clone(&event.envelope),
+            event.data.clone(),
+            Arc::clone(&account),
+        );
         match self.intents.submit(copy).await {
             Ok(Some(row)) => {
-                let intent = Intent::new(event, row).await?;
+                let intent = Intent::new(event, row, account).await?;
                 let report = self.handler.ask_gateway(&event.data, &intent).await?;
                 Ok(Some((intent, report)))
             }
@@ -111,8 +124,10 @@ impl ExternalHandler<OrderCreated> for Batched {
 async fn insert_intents(db: &PgPool, events: &[Event]) -> sqlx::Result<Vec<Option<IntentRow>>> {
     // A single intent is written here too, and not by its caller, because the next batch gathers
     // only while the batcher is busy.
-    if let [(envelope, order)] = events {
-        return Ok(vec![charge_intent::insert(db, envelope, order).await?]);
+    if let [(envelope, order, account)] = events {
+        return Ok(vec![
+            charge_intent::insert(db, envelope, order, &account.fingerprint).await?,
+        ]);
     }
     let rows = sqlx::query_as!(
         IntentRow,
@@ -120,21 +135,23 @@ async fn insert_intents(db: &PgPool, events: &[Event]) -> sqlx::Result<Vec<Optio
         INSERT INTO charge_intents AS intent
             (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence, ordered_at)
         SELECT payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence, least(ordered_at, now())
-        FROM unnest($1::uuid[], $2::uuid[], $3::bigint[], $4::text[], $5::text[], $6::bigint[], $7::timestamptz[])
-             AS new (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence, ordered_at)
-        WHERE NOT order_has_payment(new.order_id)
+        FROM unnest($1::uuid[], $2::uuid[], $3::bigint[], $4::text[], $5::text[], $6::bigint[], $7::timestamptz[],
+                    $8::text[])
+             AS new (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence, ordered_at, fingerprint)
+        WHERE NOT order_has_payment(new.order_id) AND new.fingerprint IN (SELECT fingerprint FROM accepted_gateways)
         ON CONFLICT (payment_id) DO UPDATE
         SET is_repeat = true, requested_at = now(), ordered_at = coalesce(intent.ordered_at, excluded.ordered_at)
         RETURNING payment_id, is_repeat, charge_id, abandoned_at IS NOT NULL AS "is_written_off!",
                   ordered_at AS "ordered_at!", requested_at
         "#,
-        &column(events, |(envelope, _)| envelope.id),
-        &column(events, |(_, order)| order.order_id),
-        &column(events, |(_, order)| order.total.amount),
-        &column(events, |(_, order)| &*order.total.currency) as _,
-        &column(events, |(envelope, _)| &*envelope.aggregate.key) as _,
-        &column(events, |(envelope, _)| envelope.sequence),
-        &column(events, |(envelope, _)| envelope.appended_at()) as _,
+        &column(events, |(envelope, ..)| envelope.id),
+        &column(events, |(_, order, _)| order.order_id),
+        &column(events, |(_, order, _)| order.total.amount),
+        &column(events, |(_, order, _)| &*order.total.currency) as _,
+        &column(events, |(envelope, ..)| &*envelope.aggregate.key) as _,
+        &column(events, |(envelope, ..)| envelope.sequence),
+        &column(events, |(envelope, ..)| envelope.appended_at()) as _,
+        &column(events, |(.., account)| &*account.fingerprint) as _,
     )
     .fetch_all(db)
     .await?;
@@ -142,7 +159,7 @@ async fn insert_intents(db: &PgPool, events: &[Event]) -> sqlx::Result<Vec<Optio
         rows.into_iter().map(|row| (row.payment_id, row)).collect();
     Ok(events
         .iter()
-        .map(|(envelope, _)| rows.remove(&envelope.id))
+        .map(|(envelope, ..)| rows.remove(&envelope.id))
         .collect())
 }
 
@@ -408,7 +425,8 @@ mod tests {
     const INSERTS: &str = "SELECT * FROM inserts ORDER BY table_name";
 
     fn batched(db: &PgPool) -> Batched {
-        Batched::new(ChargeHandler::new(sandbox_settlement(db)), db.clone())
+        let settlement = sandbox_settlement(db);
+        Batched::new(ChargeHandler::new(settlement.clone()), settlement)
     }
 
     #[tokio::test]
@@ -434,7 +452,7 @@ mod tests {
 
         for (table, set_by_an_update) in [
             ("compared_intents", vec!["rejected_at"]),
-            ("compared_payments", vec![]),
+            ("compared_payments", vec!["disputed_at"]),
         ] {
             assert_eq!(
                 columns_without_a_value(&plain_db, table).await,
@@ -450,13 +468,30 @@ mod tests {
     #[tokio::test]
     async fn a_batch_tells_each_event_whether_it_is_a_repeat() {
         let db = database().await;
-        let events = three_orders().map(|event| (event.envelope, event.data));
+        let account = sandbox_settlement(&db).account().await.unwrap();
+        let events = three_orders().map(|event| (event.envelope, event.data, Arc::clone(&account)));
         insert_intents(&db, &events[1..2]).await.unwrap();
 
         let rows = insert_intents(&db, &events).await.unwrap();
 
         let is_repeat = column(&rows, |row| row.as_ref().unwrap().is_repeat);
         assert_eq!(is_repeat, [false, true, false]);
+    }
+
+    /// An instance learns of a move only with its next check, so the statements must stop it.
+    #[tokio::test]
+    async fn settings_that_have_just_been_revoked_record_no_intent() {
+        let db = database().await;
+        let handler = batched(&db);
+        handler.settlement.account().await.unwrap();
+        run(&db, "DELETE FROM accepted_gateways").await;
+
+        let events = three_orders();
+        for result in join_all(events.iter().map(|event| handler.call(event))).await {
+            let error = result.map(drop).unwrap_err();
+            assert!(matches!(error, HandlerError::Unavailable(_)), "{error}");
+        }
+        await_rows(&db, "SELECT count(*) FROM charge_intents", &["0"]).await;
     }
 
     #[tokio::test]

@@ -12,6 +12,7 @@
 //!
 //! If the payment is never stored, the intent remains, and the module `monitor` raises an alert.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -22,6 +23,7 @@ use time::OffsetDateTime;
 use uuid::Uuid;
 
 use crate::gateway::{ChargeQuery, GatewayError, PreparedCharges};
+use crate::guard::{Account, Guard, Refusal};
 use crate::orders::OrderCreated;
 use crate::payment::Payment;
 use crate::store::{self, Insertion};
@@ -43,7 +45,8 @@ pub struct IntentRow {
 }
 
 /// Inserts the intent to charge for an event, which commits at once if `db` is the pool. Returns
-/// `None`, and records nothing, if the order has a payment.
+/// `None`, and records nothing, if the order has a payment, or if the gateway with this `fingerprint`
+/// is no longer accepted.
 ///
 /// If the intent exists already, the statement sets its column `is_repeat`, which is how a retry
 /// learns of an earlier attempt.
@@ -51,6 +54,7 @@ pub async fn insert(
     db: impl PgExecutor<'_>,
     envelope: &Envelope,
     order: &OrderCreated,
+    fingerprint: &str,
 ) -> sqlx::Result<Option<IntentRow>> {
     // `least` makes the deadline count from now if the event has no time, or a time in the future.
     sqlx::query_as!(
@@ -59,7 +63,7 @@ pub async fn insert(
         INSERT INTO charge_intents AS intent
             (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence, ordered_at)
         SELECT $1, $2, $3, $4, $5, $6, least($7, now())
-        WHERE NOT order_has_payment($2)
+        WHERE NOT order_has_payment($2) AND EXISTS (SELECT FROM accepted_gateways WHERE fingerprint = $8)
         ON CONFLICT (payment_id) DO UPDATE
         SET is_repeat = true, requested_at = now(), ordered_at = coalesce(intent.ordered_at, excluded.ordered_at)
         RETURNING payment_id, is_repeat, charge_id, abandoned_at IS NOT NULL AS "is_written_off!",
@@ -72,6 +76,7 @@ pub async fn insert(
         envelope.aggregate.key,
         envelope.sequence,
         envelope.appended_at(),
+        fingerprint,
     )
     .fetch_optional(db)
     .await
@@ -82,6 +87,8 @@ pub async fn insert(
 pub struct Intent {
     /// The id of the `OrderCreated` event, which is also the id that the payment will have.
     pub payment_id: Uuid,
+    /// The account at the gateway that this attempt may call.
+    pub account: Arc<Account>,
     /// Whether the attempt must look for an earlier charge before it charges. There are two reasons
     /// for that:
     ///
@@ -110,7 +117,11 @@ pub struct Intent {
 
 impl Intent {
     /// Completes the committed row of `event` with what the library knows about earlier calls.
-    pub async fn new(event: &Received<OrderCreated>, row: IntentRow) -> Result<Self, HandlerError> {
+    pub async fn new(
+        event: &Received<OrderCreated>,
+        row: IntentRow,
+        account: Arc<Account>,
+    ) -> Result<Self, HandlerError> {
         // Usually an earlier call has left its intent behind, but a restored backup may lack that
         // intent. The library tells us when this is possible. We ask only after the commit, so that
         // the answer holds for the database that has our intent.
@@ -120,6 +131,7 @@ impl Intent {
         };
         Ok(Self {
             payment_id: row.payment_id,
+            account,
             may_have_earlier_call: row.is_repeat || unrecorded_until.is_some(),
             charge_id: row.charge_id,
             unrecorded_until,
@@ -170,11 +182,12 @@ impl Intent {
 /// transaction, because an intent must survive when the attempt fails.
 pub struct ChargeIntents {
     db: PgPool,
+    guard: Arc<Guard>,
 }
 
 impl ChargeIntents {
-    pub fn new(db: PgPool) -> Self {
-        Self { db }
+    pub fn new(db: PgPool, guard: Arc<Guard>) -> Self {
+        Self { db, guard }
     }
 
     /// Commits the intent to charge for this event. Returns `None`, and records nothing, if the
@@ -187,15 +200,17 @@ impl ChargeIntents {
         &self,
         event: &Received<OrderCreated>,
     ) -> Result<Option<Intent>, HandlerError> {
-        match insert(&self.db, &event.envelope, &event.data).await {
-            Ok(Some(row)) => return Ok(Some(Intent::new(event, row).await?)),
+        let account = self.guard.account(&self.db).await.map_err(Refusal::retry)?;
+        match insert(&self.db, &event.envelope, &event.data, &account.fingerprint).await {
+            Ok(Some(row)) => return Ok(Some(Intent::new(event, row, account).await?)),
             Ok(None) => {}
             // The violation does not prove that the order has a second event, because a concurrent
             // duplicate of this event can cause it too. The query below tells the two apart.
             Err(error) if violates_one_per_order(&error) => {}
             Err(error) => return Err(error.into()),
         }
-        // Something is in the way: this event's own payment, or another event for the same order.
+        // Something is in the way: this event's own payment, another event for the same order, or a
+        // move to another gateway.
         let obstacle = sqlx::query!(
             r#"
             SELECT EXISTS (SELECT FROM payments WHERE id = $1) AS "is_stored!",
@@ -212,6 +227,9 @@ impl ChargeIntents {
         }
         if obstacle.has_other_payment {
             return Err(HandlerError::Reject(SECOND_PAYMENT.into()));
+        }
+        if !account.is_recorded(&self.db).await? {
+            return Err(Refusal::Unchecked("they have just been revoked".to_owned()).retry());
         }
         Err("another instance has recorded the same charge intent at the same time".into())
     }

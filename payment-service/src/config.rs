@@ -86,6 +86,12 @@ pub enum Command {
     ///
     /// Set DATABASE_URL and PAYMENT_GATEWAY_URL, or give their flags before `audit`.
     Audit(crate::audit::Options),
+    /// Let the service use the gateway of these settings, although another gateway or account has
+    /// its charges. The command lists the orders that are unfinished there, and declines those that
+    /// are in doubt. The exit code is 1 if the move is not possible yet.
+    ///
+    /// Set DATABASE_URL and the new gateway's settings, or give their flags before `confirm-move`.
+    ConfirmMove(crate::confirm_move::Options),
     /// Take over the refund of a payment that `outboxctl status` reports, so that the service
     /// neither refunds nor reports the payment any more. The exit code is 1 if the payment is
     /// unknown, is not reported, or can still pay for its order.

@@ -31,6 +31,7 @@ use service_kit::config::secret;
 use time::OffsetDateTime;
 use uuid::Uuid;
 
+use self::client::{API_KEY_SETTING, optional_secret};
 use self::http::HttpGateway;
 use self::instrumented::Instrumented;
 use self::sandbox::Sandbox;
@@ -73,7 +74,8 @@ pub trait Gateway: Send + Sync {
     async fn refund(&self, request: &RefundRequest) -> Result<ChargeStatus, GatewayError>;
 
     /// Returns one page of the charges that were created since the given time, or `None` if the
-    /// provider cannot list its charges. Only `payment-service audit` calls this method.
+    /// provider cannot list its charges. Only `payment-service audit` calls this method. The
+    /// provider may add older charges that have changed since then.
     ///
     /// The cursor is `None` for the first page, and the `next` of the previous page after that.
     async fn list(
@@ -82,6 +84,11 @@ pub trait Gateway: Send + Sync {
         _cursor: Option<&str>,
     ) -> Result<Option<ChargePage>, GatewayError> {
         Ok(None)
+    }
+
+    /// Returns true if a charge moves no money before [`PreparedCharges`] has stored its id.
+    fn prepares_charges(&self) -> bool {
+        false
     }
 
     /// Verifies that a webhook comes from the provider. Returns `None` if the webhook names no
@@ -115,8 +122,8 @@ pub trait PreparedCharges: Send + Sync {
     async fn choose(&self, payment_id: Uuid, charge_id: &str) -> Result<String, GatewayError>;
 }
 
-/// How to reach a provider. The URL and the secrets may have the form `file:PATH`. The file is then
-/// read for each request, so you can replace a secret without a restart.
+/// How to reach a provider. The URL and the secrets may have the form `file:PATH`. The service
+/// reads such a file for each attempt, so you can replace a secret without a restart.
 #[derive(Clone)]
 pub struct GatewayConfig {
     /// The provider's URL, such as `stripe+https://api.stripe.com`, or the word `sandbox`. The
@@ -128,6 +135,17 @@ pub struct GatewayConfig {
     pub webhook_secret: Option<String>,
     /// Timeout of each HTTP request to the provider.
     pub timeout: Duration,
+}
+
+impl GatewayConfig {
+    /// Returns these settings with the URL and the API key that their files have now.
+    pub(crate) fn read_files(&self) -> Result<Self, StartError> {
+        Ok(Self {
+            url: secret(URL_SETTING, &self.url)?,
+            api_key: optional_secret(API_KEY_SETTING, self.api_key.as_deref())?,
+            ..self.clone()
+        })
+    }
 }
 
 /// Leaves the secrets out, and the URL, which may contain one.
@@ -145,9 +163,9 @@ impl fmt::Debug for GatewayConfig {
 /// # Errors
 /// The URL names no known provider, or a setting that the provider needs is missing or invalid.
 pub fn connect(config: &GatewayConfig) -> Result<Arc<dyn Gateway>, StartError> {
-    let url = secret(URL_SETTING, &config.url)?;
-    let gateway: Box<dyn Gateway> = match url.split_once("://") {
-        None if url == SANDBOX => Box::new(Sandbox::new()),
+    let config = &config.read_files()?;
+    let gateway: Box<dyn Gateway> = match config.url.split_once("://") {
+        None if config.url == SANDBOX => Box::new(Sandbox::new()),
         Some(("http" | "https", _)) => Box::new(HttpGateway::new(config)?),
         Some(("stripe+http" | "stripe+https", _)) => Box::new(Stripe::new(config)?),
         _ => {
@@ -265,7 +283,9 @@ impl Charge {
                 ChargeStatus::Refunded => 2,
                 ChargeStatus::RefundPending => 3,
                 ChargeStatus::Pending => 4,
-                ChargeStatus::Captured | ChargeStatus::RefundFailed(_) => 5,
+                ChargeStatus::Captured | ChargeStatus::Disputed | ChargeStatus::RefundFailed(_) => {
+                    5
+                }
             })
     }
 }
@@ -280,6 +300,10 @@ pub enum ChargeStatus {
     Pending,
     /// The provider has taken the money.
     Captured,
+    /// The provider has taken the money, and the customer has asked their bank to get it back. No
+    /// refund is possible until the bank has decided. The charge is then `Captured` again if the shop
+    /// wins, and `Refunded` if it loses.
+    Disputed,
     /// The charge was declined or cancelled for the given reason, such as `insufficient_funds`. The
     /// charge has taken no money, and never will.
     Declined(String),
@@ -289,7 +313,7 @@ pub enum ChargeStatus {
     /// because the card is closed. The provider still has the money. The service does not ask for
     /// another refund, because that refund would fail in the same way.
     RefundFailed(String),
-    /// The customer has the money again.
+    /// The customer has all the money again, through a refund or through a dispute.
     Refunded,
 }
 
@@ -385,13 +409,23 @@ impl GatewayError {
     }
 }
 
-/// A verified webhook about one of the service's payments.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// A verified webhook that may be about one of the service's payments.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Webhook {
-    /// The `payment_id` of the [`ChargeRequest`] or the [`RefundRequest`].
-    pub payment_id: Uuid,
+    /// How the webhook names its payment.
+    pub subject: Subject,
     /// What the webhook is about. The service uses this only to skip a needless look-up.
     pub topic: Topic,
+}
+
+/// How a webhook names its payment.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Subject {
+    /// The `payment_id` of the [`ChargeRequest`] or the [`RefundRequest`].
+    Payment(Uuid),
+    /// The provider's id of the charge. A dispute, or a refund from the provider's dashboard, comes
+    /// from no request of ours, and so has no `payment_id`.
+    Charge(String),
 }
 
 /// What a webhook says has happened to the customer's money.
@@ -403,6 +437,8 @@ pub enum Topic {
     Refund,
     /// A refund has failed, so the provider has the money again.
     RefundFailed,
+    /// A dispute has begun, changed or ended.
+    Dispute,
     /// No money has moved. For example, the charge was created or declined.
     Other,
 }
@@ -419,4 +455,8 @@ pub enum WebhookError {
     /// The signature is valid but too old, so somebody may be replaying a recorded webhook.
     #[error("the signature has expired")]
     Expired,
+    /// The signature is valid, but the event has only the id of its object, which does not lead to a
+    /// payment.
+    #[error("this is a thin event, and the service needs snapshot events")]
+    Thin,
 }

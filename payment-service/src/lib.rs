@@ -10,16 +10,19 @@
 //!
 //! Read the module `charge` first, because it shows how to make a call that cannot be rolled back.
 //! Then read `refund`, and `settlement` for the payments that are not final at once. [`gateway`]
-//! has the code that talks to each provider. `audit` and `write_off` are an operator's commands.
-//! You can skip `charge_batch`, which only saves statements.
+//! has the code that talks to each provider, and `guard` keeps the service from calling the wrong
+//! one. `audit`, `confirm_move` and `write_off` are an operator's commands. You can skip
+//! `charge_batch`, which only saves statements.
 
 mod audit;
 mod charge;
 mod charge_batch;
 mod charge_intent;
 mod config;
+mod confirm_move;
 mod events;
 pub mod gateway;
+mod guard;
 mod http;
 mod metrics;
 mod monitor;
@@ -40,11 +43,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{CallLimits, Handlers};
-use service_kit::config::secret;
 use service_kit::{AppState, Service, StartError};
 
 use crate::charge::ChargeHandler;
 use crate::config::{Command, Config};
+use crate::guard::Guard;
 use crate::monitor::Monitor;
 use crate::orders::{OrderCancelled, OrderCreated};
 use crate::refund::RefundHandler;
@@ -69,20 +72,23 @@ async fn start(service: Service, config: Config) -> Result<ExitCode, StartError>
     if let Some(Command::WriteOff(options)) = &config.command {
         return write_off::run(&config.service, options).await;
     }
-    let gateway_config = config.gateway()?;
-    let gateway = gateway::connect(&gateway_config)?;
+    let guard = Arc::new(Guard::new(config.gateway()?)?);
+    let account = guard.unchecked();
     if let Some(Command::Audit(options)) = &config.command {
-        return audit::run(&config.service, &*gateway, options).await;
+        return audit::run(&config.service, &*account.gateway, options).await;
+    }
+    if let Some(Command::ConfirmMove(options)) = &config.command {
+        return confirm_move::run(&config.service, &account, options).await;
     }
 
-    let is_sandbox = secret("PAYMENT_GATEWAY_URL", &gateway_config.url)? == gateway::SANDBOX;
+    let is_sandbox = account.is_sandbox;
     let limits = call_limits(&config, is_sandbox);
     let prefetch = config.service.consumer_config().prefetch;
     let settlement = {
-        let gateway = Arc::clone(&gateway);
+        let guard = Arc::clone(&guard);
         move |state: &AppState| Settlement {
             db: state.db.clone(),
-            gateway,
+            guard,
             processing_time: config.gateway_processing_time,
             deadline: config.payment_deadline,
         }
@@ -93,9 +99,12 @@ async fn start(service: Service, config: Config) -> Result<ExitCode, StartError>
             let limits = limits.clone();
             move |state| timeout_handlers(settlement(state), &limits)
         })
-        .with_task("monitor", {
-            let gateway = Arc::clone(&gateway);
-            move |state, shutdown| Monitor::new(state.clone(), gateway).run(shutdown)
+        .with_task("monitor", |state, shutdown| {
+            Monitor::new(state.clone()).run(shutdown)
+        })
+        .with_task("gateway guard", {
+            let guard = Arc::clone(&guard);
+            move |state, shutdown| guard.watch(state.clone(), shutdown)
         })
         .with_consumer(orders::subscription(), move |state| {
             let concurrency = config.gateway_concurrency.get();
@@ -109,7 +118,7 @@ async fn start(service: Service, config: Config) -> Result<ExitCode, StartError>
             handlers(settlement(state), &limits)
         })
         .with_routes(http::routes)
-        .with_routes(move |state| webhook::routes(state, gateway))
+        .with_routes(move |state| webhook::routes(state, guard))
         .with_readiness_probe(|state| probe::run(state.outbox))
         .serve(config.service)
         .await
@@ -119,7 +128,7 @@ async fn start(service: Service, config: Config) -> Result<ExitCode, StartError>
 /// the gateway outside any transaction, and its `handle` then stores the result in a transaction.
 fn handlers(settlement: Settlement, limits: &CallLimits) -> Handlers {
     let charges = ChargeHandler::new(settlement.clone());
-    let charges = charge_batch::Batched::new(charges, settlement.db.clone()); // only for speed
+    let charges = charge_batch::Batched::new(charges, settlement.clone()); // only for speed
     Handlers::new()
         .on_external::<OrderCreated>(charges, limits)
         .on_external::<OrderCancelled>(RefundHandler(settlement), limits)

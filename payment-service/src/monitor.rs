@@ -1,9 +1,8 @@
-//! The service's only background task of its own. Every five seconds, the monitor looks for money
-//! that needs an operator, and updates the gauge behind the alert ChargesNotRefunded.
+//! Every five seconds, the monitor looks for money that needs an operator, and updates the gauge
+//! behind the alert ChargesNotRefunded.
 //!
 //! The monitor never calls the gateway, so the alert stays up to date while the gateway is down.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{AggregateId, DomainEvent, Progress, with_db_timeout};
@@ -12,7 +11,6 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::events::{PaymentCaptured, PaymentDeclined};
-use crate::gateway::Gateway;
 use crate::metrics::UNREFUNDED_CHARGES;
 use crate::orders::{self, OrderCreated};
 
@@ -21,11 +19,10 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct Monitor {
     state: AppState,
-    gateway: Arc<dyn Gateway>,
 }
 
 impl Monitor {
-    pub fn new(state: AppState, gateway: Arc<dyn Gateway>) -> Self {
+    pub fn new(state: AppState) -> Self {
         crate::metrics::describe();
         // The alert PaymentsDeclined compares how much these two counters have increased. Both must
         // therefore exist from the start: if a counter first appeared with the value 50, Prometheus
@@ -33,9 +30,7 @@ impl Monitor {
         for event_type in [PaymentCaptured::TYPE, PaymentDeclined::TYPE] {
             metrics::counter!("outbox_appended_total", "event_type" => event_type).increment(0);
         }
-        let monitor = Self { state, gateway };
-        monitor.show_gateway_warning();
-        monitor
+        Self { state }
     }
 
     pub async fn run(self, shutdown: CancellationToken) {
@@ -55,9 +50,6 @@ impl Monitor {
     }
 
     pub async fn run_once(&self) -> Result<(), outbox_core::Error> {
-        // The warning depends on the API key, and a key in a file can change while the service
-        // runs.
-        self.show_gateway_warning();
         let marked = self.mark_dead_letters().await;
         // That error is returned only at the end, because the gauge must stay up to date even while
         // the marking fails.
@@ -117,10 +109,5 @@ impl Monitor {
         .execute(db)
         .await?;
         Ok(())
-    }
-
-    fn show_gateway_warning(&self) {
-        let warning = self.gateway.warning();
-        self.state.health.set_warning("payment gateway", warning);
     }
 }

@@ -33,6 +33,10 @@ const HIDDEN_REASONS: [&str; 4] = [
 const MIN_CHECK_DELAY: Duration = Duration::from_secs(2);
 const MAX_CHECK_DELAY: Duration = Duration::from_mins(10);
 
+/// A refund that stays pending for this long raises the alert. `outboxctl_problems()` has the same
+/// limit for a payment that is `refund_pending`.
+const MAX_REFUND_TIME: Duration = Duration::from_hours(14 * 24);
+
 /// `pending` → `captured` | `declined`; `captured` → `refund_pending` → `refunded`. Each pending
 /// state may be skipped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ToSchema, sqlx::Type)]
@@ -66,6 +70,9 @@ pub struct Payment {
     /// Why the customer does not have the money back. While this is set, an alert fires.
     #[serde(skip)]
     pub refund_error: Option<String>,
+    /// When a look-up last showed an open dispute.
+    #[serde(skip)]
+    pub disputed_at: Option<OffsetDateTime>,
     /// Set if an operator has taken the refund over.
     #[serde(skip)]
     pub written_off_at: Option<OffsetDateTime>,
@@ -101,6 +108,12 @@ pub enum Report {
     Error(String),
 }
 
+impl Report {
+    pub fn is_disputed(&self) -> bool {
+        matches!(self, Self::Charge(charge) if charge.status == ChargeStatus::Disputed)
+    }
+}
+
 impl Payment {
     /// Returns a pending payment. `now` must come from the database's clock, like all the times of
     /// a payment.
@@ -115,6 +128,7 @@ impl Payment {
             reason: None,
             refund_requested_at: None,
             refund_error: None,
+            disputed_at: None,
             written_off_at: None,
             version: 0,
             ordered_at: now,
@@ -156,13 +170,16 @@ impl Payment {
             }
             // Once a refund has been requested, a pending payment is never captured. The refund may
             // already have taken effect, and the order would then be paid without money.
-            ChargeStatus::Captured | ChargeStatus::RefundFailed(_) if !self.wants_refund() => {
+            ChargeStatus::Captured | ChargeStatus::Disputed | ChargeStatus::RefundFailed(_)
+                if !self.wants_refund() =>
+            {
                 self.capture();
             }
             ChargeStatus::RefundPending if self.wants_refund() => {
                 self.replace_status(Status::Captured, Status::RefundPending);
             }
-            ChargeStatus::RefundFailed(_) => {
+            // A dispute ends a pending refund.
+            ChargeStatus::Disputed | ChargeStatus::RefundFailed(_) => {
                 self.replace_status(Status::RefundPending, Status::Captured);
             }
             ChargeStatus::Prepared
@@ -174,13 +191,26 @@ impl Payment {
 
     /// Updates `refund_error` for a payment whose money belongs to the customer. The error raises
     /// the alert, so the error is set when the money is stuck at the gateway, and cleared when the
-    /// gateway holds no money or has accepted the refund.
+    /// gateway holds no money, has accepted the refund, or waits for the end of a dispute.
     fn follow_refund(&mut self, report: &Report) {
+        let is_waiting = matches!(
+            report,
+            Report::Charge(Charge {
+                status: ChargeStatus::RefundPending | ChargeStatus::Disputed,
+                ..
+            })
+        );
         self.refund_error = match report {
             Report::NoCharge(_) | Report::NoChargeYet(_) => None,
             Report::Expired(error) | Report::Error(error) => Some(error.clone()),
             Report::Charge(charge) => match &charge.status {
+                // A declined or refunded payment keeps its status, so only this error can show that
+                // its refund is overdue.
+                ChargeStatus::RefundPending if self.is_refund_overdue() => {
+                    Some("the refund is pending".to_owned())
+                }
                 ChargeStatus::Declined(_)
+                | ChargeStatus::Disputed
                 | ChargeStatus::RefundPending
                 | ChargeStatus::Refunded => None,
                 ChargeStatus::RefundFailed(reason) => Some(format!(
@@ -192,7 +222,7 @@ impl Payment {
                 _ => self.refund_error.take(),
             },
         };
-        if self.refund_error.is_some() {
+        if self.refund_error.is_some() || is_waiting {
             self.refund_requested_at.get_or_insert(self.read_at);
         }
     }
@@ -298,7 +328,11 @@ impl Payment {
             _ if self.written_off_at.is_some() => false,
             (Status::RefundPending, _) => true,
             (Status::Captured, Report::Charge(charge)) => {
-                self.wants_refund() || charge.status == ChargeStatus::RefundPending
+                self.wants_refund()
+                    || matches!(
+                        charge.status,
+                        ChargeStatus::RefundPending | ChargeStatus::Disputed
+                    )
             }
             (Status::Captured, _) => self.wants_refund(),
             // In the remaining cases the payment is declined or refunded, so the gateway should
@@ -314,7 +348,7 @@ impl Payment {
     /// example, "captured" is no news for a captured payment, but a refund in the dashboard is.
     pub fn may_change_by(&self, topic: Topic) -> bool {
         match self.status {
-            _ if self.refund_error.is_some() => true,
+            _ if self.refund_error.is_some() || topic == Topic::Dispute => true,
             Status::Pending | Status::RefundPending => true,
             Status::Captured => self.wants_refund() || topic == Topic::Refund,
             Status::Declined => matches!(topic, Topic::Captured | Topic::RefundFailed),
@@ -332,6 +366,13 @@ impl Payment {
             .map_or(Duration::ZERO, |requested_at| {
                 self.elapsed_since(requested_at)
             })
+    }
+
+    /// The time of a dispute does not count, because no refund is possible then.
+    fn is_refund_overdue(&self) -> bool {
+        let due_since = self.refund_requested_at.max(self.disputed_at);
+        self.wants_refund()
+            && due_since.is_some_and(|time| self.elapsed_since(time) >= MAX_REFUND_TIME)
     }
 
     fn elapsed_since(&self, time: OffsetDateTime) -> Duration {
@@ -417,6 +458,21 @@ mod tests {
         follow(&mut payment, ChargeStatus::RefundFailed("closed".into()));
         assert_eq!(payment.refund_error, None);
         assert_eq!(payment.refund_requested_at, None);
+    }
+
+    #[test]
+    fn the_time_of_a_dispute_makes_no_refund_overdue() {
+        let mut payment = pending();
+        payment.decline(EXPIRED);
+        follow(&mut payment, ChargeStatus::Disputed);
+        payment.read_at += 5 * MAX_REFUND_TIME;
+        payment.disputed_at = Some(payment.read_at);
+        follow(&mut payment, ChargeStatus::RefundPending);
+        assert_eq!(payment.refund_error, None);
+
+        payment.read_at += MAX_REFUND_TIME;
+        follow(&mut payment, ChargeStatus::RefundPending);
+        assert_eq!(payment.refund_error.unwrap(), "the refund is pending");
     }
 
     #[test]

@@ -32,7 +32,15 @@ pub async fn run(outbox: Outbox) -> Result<(), BoxError> {
         payment_method: None,
     };
     let event = envelope(order.order_id, 1, &order)?;
-    let intent = charge_intent::insert(&mut *tx, &event, &order)
+    // The probe must not depend on the gateway's settings, so it accepts some of its own.
+    let fingerprint = format!("probe-{}", order.order_id);
+    sqlx::query!(
+        "INSERT INTO accepted_gateways (fingerprint, is_sandbox, prepares_charges) VALUES ($1, true, false)",
+        fingerprint,
+    )
+    .execute(&mut *tx)
+    .await?;
+    let intent = charge_intent::insert(&mut *tx, &event, &order, &fingerprint)
         .await?
         .ok_or("the charge intent was not stored")?;
 

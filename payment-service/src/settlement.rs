@@ -22,7 +22,8 @@ use serde::{Deserialize, Serialize};
 use sqlx::PgPool;
 use uuid::Uuid;
 
-use crate::gateway::{Charge, ChargeQuery, ChargeStatus, Gateway, GatewayError, RefundRequest};
+use crate::gateway::{Charge, ChargeQuery, ChargeStatus, GatewayError, RefundRequest};
+use crate::guard::{Account, Guard, Refusal};
 use crate::payment::{EXPIRED, Payment, Report, Status};
 use crate::store::RefundRecord;
 use crate::{events, outbox, store};
@@ -43,7 +44,7 @@ impl DomainEvent for CheckPayment {
 #[derive(Clone)]
 pub struct Settlement {
     pub db: PgPool,
-    pub gateway: Arc<dyn Gateway>,
+    pub guard: Arc<Guard>,
     /// How long the gateway may go on working on a request that has timed out here
     /// (`GATEWAY_PROCESSING_TIME`).
     pub processing_time: Duration,
@@ -80,6 +81,11 @@ impl ExternalHandler<CheckPayment> for Settlement {
 }
 
 impl Settlement {
+    /// Returns the account at the gateway, unless the settings name the wrong one.
+    pub async fn account(&self) -> Result<Arc<Account>, HandlerError> {
+        self.guard.account(&self.db).await.map_err(Refusal::retry)
+    }
+
     /// Looks the charge up, and refunds the charge if its money must go back. This method calls the
     /// gateway, so it belongs in a handler's `call`. Pass the result to `store` in `handle`.
     pub async fn check(&self, payment: &Payment) -> Result<Report, HandlerError> {
@@ -87,6 +93,8 @@ impl Settlement {
         // A failed look-up leads to a retry even after the deadline, because the customer may have
         // paid in time.
         let charge = self
+            .account()
+            .await?
             .gateway
             .look_up(&query)
             .await
@@ -103,7 +111,8 @@ impl Settlement {
     /// Decides what to do about the charge that a look-up has found.
     async fn settle(&self, payment: &Payment, mut charge: Charge) -> Result<Report, HandlerError> {
         // The payment was already refunded when this look-up began, so "captured" cannot be a stale
-        // answer. The refund has come back to the gateway, for example from a closed card.
+        // answer. The refund has come back to the gateway, for example from a closed card,
+        // or a bank has reversed its decision on a dispute.
         if payment.status == Status::Refunded && charge.status == ChargeStatus::Captured {
             charge.status = ChargeStatus::RefundFailed("the money has come back".to_owned());
         }
@@ -133,7 +142,7 @@ impl Settlement {
             amount: payment.amount.amount,
             currency: payment.amount.currency.clone(),
         };
-        let report = match self.gateway.refund(&request).await {
+        let report = match self.account().await?.gateway.refund(&request).await {
             Ok(status) => Report::Charge(Charge {
                 id: request.charge_id,
                 status,
@@ -163,6 +172,9 @@ impl Settlement {
         self.apply(tx, context, &mut payment, report).await?;
         if payment.status == Status::Pending {
             store::record_check(tx, payment.id).await?;
+        }
+        if report.is_disputed() {
+            store::record_dispute(tx, payment.id).await?;
         }
         Ok(store::update(tx, &payment).await?)
     }

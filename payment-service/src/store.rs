@@ -23,6 +23,7 @@ struct Row {
     reason: Option<String>,
     refund_requested_at: Option<OffsetDateTime>,
     refund_error: Option<String>,
+    disputed_at: Option<OffsetDateTime>,
     written_off_at: Option<OffsetDateTime>,
     version: i64,
     ordered_at: Option<OffsetDateTime>,
@@ -46,6 +47,7 @@ impl From<Row> for Payment {
             reason: row.reason,
             refund_requested_at: row.refund_requested_at,
             refund_error: row.refund_error,
+            disputed_at: row.disputed_at,
             written_off_at: row.written_off_at,
             version: row.version,
             ordered_at: row.ordered_at.unwrap_or(row.created_at),
@@ -119,7 +121,8 @@ pub async fn update(tx: &mut PgConnection, payment: &Payment) -> sqlx::Result<()
         UPDATE payments
         SET status = $2, charge_id = $3, reason = $4, refund_error = $5, version = $6, refund_requested_at = $7,
             updated_at = now()
-        WHERE id = $1 AND (status, charge_id, reason, refund_error, version) IS DISTINCT FROM ($2, $3, $4, $5, $6)
+        WHERE id = $1 AND (status, charge_id, reason, refund_error, version, refund_requested_at)
+                          IS DISTINCT FROM ($2, $3, $4, $5, $6, $7)
         "#,
         payment.id,
         payment.status as _,
@@ -138,6 +141,14 @@ pub async fn update(tx: &mut PgConnection, payment: &Payment) -> sqlx::Result<()
 /// `outboxctl_problems()` reports the payment, because the customer may have paid meanwhile.
 pub async fn record_check(tx: &mut PgConnection, id: Uuid) -> sqlx::Result<()> {
     sqlx::query!("UPDATE payments SET checked_at = now() WHERE id = $1", id)
+        .execute(tx)
+        .await?;
+    Ok(())
+}
+
+/// Records that the gateway has shown an open dispute, during which no refund is overdue.
+pub async fn record_dispute(tx: &mut PgConnection, id: Uuid) -> sqlx::Result<()> {
+    sqlx::query!("UPDATE payments SET disputed_at = now() WHERE id = $1", id)
         .execute(tx)
         .await?;
     Ok(())
@@ -209,8 +220,8 @@ pub async fn lock(tx: &mut PgConnection, id: Uuid) -> sqlx::Result<Payment> {
         Row,
         r#"
         SELECT id, order_id, customer_id, status AS "status: Status", amount, currency, charge_id, reason,
-               refund_requested_at, refund_error, written_off_at, version, ordered_at, created_at, updated_at,
-               now() AS "read_at!"
+               refund_requested_at, refund_error, disputed_at, written_off_at, version, ordered_at, created_at,
+               updated_at, now() AS "read_at!"
         FROM payments
         WHERE id = $1
         FOR UPDATE
@@ -227,8 +238,8 @@ pub async fn find(db: &PgPool, id: Uuid) -> sqlx::Result<Option<Payment>> {
         Row,
         r#"
         SELECT id, order_id, customer_id, status AS "status: Status", amount, currency, charge_id, reason,
-               refund_requested_at, refund_error, written_off_at, version, ordered_at, created_at, updated_at,
-               now() AS "read_at!"
+               refund_requested_at, refund_error, disputed_at, written_off_at, version, ordered_at, created_at,
+               updated_at, now() AS "read_at!"
         FROM payments
         WHERE id = $1
         "#,
@@ -244,8 +255,8 @@ pub async fn find_by_order(db: &PgPool, order_id: Uuid) -> sqlx::Result<Option<P
         Row,
         r#"
         SELECT id, order_id, customer_id, status AS "status: Status", amount, currency, charge_id, reason,
-               refund_requested_at, refund_error, written_off_at, version, ordered_at, created_at, updated_at,
-               now() AS "read_at!"
+               refund_requested_at, refund_error, disputed_at, written_off_at, version, ordered_at, created_at,
+               updated_at, now() AS "read_at!"
         FROM payments
         WHERE order_id = $1
         "#,
@@ -254,4 +265,14 @@ pub async fn find_by_order(db: &PgPool, order_id: Uuid) -> sqlx::Result<Option<P
     .map(Payment::from)
     .fetch_optional(db)
     .await
+}
+
+pub async fn find_by_charge(db: &PgPool, charge_id: &str) -> sqlx::Result<Option<Payment>> {
+    let id = sqlx::query_scalar!("SELECT id FROM payments WHERE charge_id = $1", charge_id)
+        .fetch_optional(db)
+        .await?;
+    match id {
+        Some(id) => find(db, id).await,
+        None => Ok(None),
+    }
 }

@@ -13,6 +13,7 @@ use uuid::Uuid;
 
 use crate::events::Money;
 use crate::gateway::{self, GatewayConfig};
+use crate::guard::Guard;
 use crate::orders::{self, OrderCancelled, OrderCreated};
 use crate::settlement::Settlement;
 use crate::{handlers, probe};
@@ -28,7 +29,7 @@ pub fn sandbox_settlement(db: &PgPool) -> Settlement {
     };
     Settlement {
         db: db.clone(),
-        gateway: gateway::connect(&config).unwrap(),
+        guard: Arc::new(Guard::new(config).unwrap()),
         processing_time: TIMEOUT,
         deadline: Duration::from_hours(1),
     }

@@ -18,30 +18,33 @@ use service_kit::AppState;
 use service_kit::http::{Problem, RawBody, run_detached};
 use utoipa_axum::router::OpenApiRouter;
 
-use crate::gateway::{Gateway, Webhook, WebhookError};
+use crate::gateway::{Subject, Webhook, WebhookError};
+use crate::guard::Guard;
 use crate::settlement::CheckPayment;
 use crate::store;
 
 /// Returns the webhook's route. Only the provider calls this route, so the route is not in the
 /// OpenAPI document, and checks the provider's signature instead of a bearer token.
-pub fn routes(state: &AppState, gateway: Arc<dyn Gateway>) -> OpenApiRouter {
+pub fn routes(state: &AppState, guard: Arc<Guard>) -> OpenApiRouter {
     OpenApiRouter::new()
         .route("/webhooks/gateway", post(receive))
-        .with_state((state.clone(), gateway))
+        .with_state((state.clone(), guard))
 }
 
 async fn receive(
-    State((state, gateway)): State<(AppState, Arc<dyn Gateway>)>,
+    State((state, guard)): State<(AppState, Arc<Guard>)>,
     Extension(context): Extension<EventContext>,
     headers: HeaderMap,
     RawBody(body): RawBody,
 ) -> Result<StatusCode, Problem> {
-    let webhook = gateway
+    let webhook = guard
+        .unchecked()
+        .gateway
         .verify_webhook(&headers, &body)
         .inspect_err(log_refusal)
         .map_err(|error| match error {
             WebhookError::NotConfigured => Problem::not_found(error.to_string()),
-            WebhookError::InvalidSignature | WebhookError::Expired => {
+            WebhookError::InvalidSignature | WebhookError::Expired | WebhookError::Thin => {
                 Problem::bad_request(error.to_string())
             }
         })?;
@@ -63,6 +66,7 @@ fn log_refusal(error: &WebhookError) {
             "check GATEWAY_WEBHOOK_SECRET"
         }
         WebhookError::Expired => "check this machine's clock",
+        WebhookError::Thin => "replace the webhook with one that sends snapshot events",
     };
     if LIMIT.check_key(&advice).is_ok() {
         tracing::warn!(%error, "refused a webhook; if your payment provider has sent it, {advice}");
@@ -74,11 +78,15 @@ fn log_refusal(error: &WebhookError) {
 async fn check_now(
     outbox: Outbox,
     context: EventContext,
-    Webhook { payment_id, topic }: Webhook,
+    Webhook { subject, topic }: Webhook,
 ) -> Result<(), outbox_core::Error> {
+    let payment = match subject {
+        Subject::Payment(id) => store::find(outbox.pool(), id).await?,
+        Subject::Charge(id) => store::find_by_charge(outbox.pool(), &id).await?,
+    };
     // Without a payment there is nothing to check. Either the charge is not ours, or the handler of
     // `OrderCreated` is about to store the payment, and gets the status from the gateway itself.
-    let Some(payment) = store::find(outbox.pool(), payment_id).await? else {
+    let Some(payment) = payment else {
         return Ok(());
     };
     // Each paid order causes several webhooks. If each cost a look-up, those look-ups would use up
@@ -86,6 +94,7 @@ async fn check_now(
     if !payment.may_change_by(topic) {
         return Ok(());
     }
+    let payment_id = payment.id;
     let mut tx = outbox.begin(&context).await?;
     timeouts::schedule(
         &mut tx,

@@ -16,6 +16,10 @@ pub const REQUESTS: &str = "requests";
 pub const CONNECTIONS: &str = "connections for requests";
 pub const SIGNING_KEYS: &str = "signing keys";
 
+/// The health component for settings that do not fit your service's data. While you let it fail, with
+/// `state.health.fail(WRONG_SETTINGS, reason)`, the instance is unready, so a rollout halts.
+pub const WRONG_SETTINGS: &str = "settings";
+
 const TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Requests `/health/status` from an admin listener. Unless it is healthy, prints the reasons and

@@ -14,6 +14,7 @@ mod supervisor;
 mod value;
 
 pub use db::migrate::migrate;
+pub use health::WRONG_SETTINGS;
 pub use relay::run_relay;
 pub use service::{AppState, Service};
 pub use start::StartError;

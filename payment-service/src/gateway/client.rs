@@ -22,8 +22,9 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct Client {
     http: reqwest::Client,
-    url: String,
-    api_key: Option<String>,
+    /// The provider's URL, with a scheme such as `stripe+https` reduced to `https`.
+    pub url: Url,
+    pub api_key: Option<String>,
 }
 
 impl Client {
@@ -39,38 +40,16 @@ impl Client {
         let http = http
             .build()
             .map_err(|error| StartError::setting(URL_SETTING, error))?;
-        let client = Self {
+        Ok(Self {
             http,
-            url: config.url.clone(),
+            url,
             api_key: config.api_key.clone(),
-        };
-        client.api_key()?;
-        Ok(client)
+        })
     }
 
-    /// Returns the provider's URL, with a scheme such as `stripe+https` reduced to `https`. The
-    /// setting is read again for each request, because the URL may contain credentials that rotate.
-    pub fn base_url(&self) -> Result<Url, StartError> {
-        base_url(&self.url)
-    }
-
-    pub fn api_key(&self) -> Result<Option<String>, StartError> {
-        optional_secret(API_KEY_SETTING, self.api_key.as_deref())
-    }
-
-    /// Builds a request whose path is the base URL followed by the segments in `path`. A failure
-    /// here is `Unavailable`, because nothing has been sent yet.
-    pub fn request(
-        &self,
-        method: Method,
-        path: &[&str],
-        query: &[(&str, &str)],
-    ) -> Result<RequestBuilder, GatewayError> {
-        let not_sent = |error: StartError| GatewayError::Unavailable {
-            reason: error.to_string(),
-            retry_after: None,
-        };
-        let mut url = self.base_url().map_err(not_sent)?;
+    /// Builds a request whose path is the base URL followed by the segments in `path`.
+    pub fn request(&self, method: Method, path: &[&str], query: &[(&str, &str)]) -> RequestBuilder {
+        let mut url = self.url.clone();
         if let Ok(mut segments) = url.path_segments_mut() {
             segments.pop_if_empty().extend(path);
         }
@@ -78,15 +57,14 @@ impl Client {
             url.query_pairs_mut().extend_pairs(query);
         }
         let request = self.http.request(method, url);
-        Ok(match self.api_key().map_err(not_sent)? {
+        match &self.api_key {
             Some(key) => request.bearer_auth(key),
             None => request,
-        })
+        }
     }
 }
 
-fn base_url(setting: &str) -> Result<Url, StartError> {
-    let url = secret(URL_SETTING, setting)?;
+fn base_url(url: &str) -> Result<Url, StartError> {
     let scheme = url.split(':').next().unwrap_or_default();
     let start = scheme.find('+').map_or(0, |plus| plus + 1);
     Url::parse(&url[start..]).map_err(|error| StartError::setting(URL_SETTING, error))

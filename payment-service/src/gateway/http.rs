@@ -55,7 +55,7 @@ impl Gateway for HttpGateway {
             Method::GET,
             &["charges"],
             &[("payment_id", &payment_id.to_string())],
-        )?;
+        );
         let page: Page<Entry> = send(request.headers(trace_headers())).await?.json()?;
         let mut charges = Vec::new();
         for entry in page.charges {
@@ -106,7 +106,7 @@ impl Gateway for HttpGateway {
         let since = since.unix_timestamp().max(0).to_string();
         let mut query = vec![("since", &*since)];
         query.extend(cursor.map(|after| ("after", after)));
-        let response = fetch_page(self.client.request(Method::GET, &["charges"], &query)?).await?;
+        let response = fetch_page(self.client.request(Method::GET, &["charges"], &query)).await?;
         let has_no_list = matches!(
             response.status,
             StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED
@@ -150,7 +150,7 @@ impl HttpGateway {
     }
 
     async fn post(&self, path: &str, key: Uuid, body: &Value) -> Result<Response, GatewayError> {
-        let request = self.client.request(Method::POST, &[path], &[])?;
+        let request = self.client.request(Method::POST, &[path], &[]);
         send(
             request
                 .header("Idempotency-Key", key.to_string())
@@ -240,6 +240,7 @@ struct ChargeBody {
     status: Status,
     reason: Option<String>,
     refund_pending: Option<bool>,
+    disputed: Option<bool>,
 }
 
 #[derive(Deserialize)]
@@ -263,6 +264,7 @@ impl ChargeBody {
         let status = match self.status {
             Status::Pending => ChargeStatus::Pending,
             Status::Captured if self.refund_pending == Some(true) => ChargeStatus::RefundPending,
+            Status::Captured if self.disputed == Some(true) => ChargeStatus::Disputed,
             Status::Captured => ChargeStatus::Captured,
             Status::Declined => ChargeStatus::Declined(
                 self.reason
@@ -330,5 +332,11 @@ mod tests {
     fn a_look_up_can_show_a_pending_refund() {
         let status = looked_up(json!({"id": "ch", "status": "captured", "refund_pending": true}));
         assert_eq!(status, ChargeStatus::RefundPending);
+    }
+
+    #[test]
+    fn a_look_up_can_show_an_open_dispute() {
+        let status = looked_up(json!({"id": "ch", "status": "captured", "disputed": true}));
+        assert_eq!(status, ChargeStatus::Disputed);
     }
 }

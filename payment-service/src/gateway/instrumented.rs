@@ -54,6 +54,10 @@ impl Gateway for Instrumented {
         self.0.list(since, cursor).await
     }
 
+    fn prepares_charges(&self) -> bool {
+        self.0.prepares_charges()
+    }
+
     fn warning(&self) -> Option<&'static str> {
         self.0.warning()
     }

@@ -20,6 +20,7 @@ const DECLINED_ENDING: i64 = 13;
 const PENDING_AMOUNT: i64 = 1414;
 const PENDING_TIME: Duration = Duration::from_secs(3);
 
+/// The module `guard` tells the sandbox's charges from real ones by this prefix.
 const ID_PREFIX: &str = "sandbox-";
 
 /// How many charges the sandbox keeps in memory. If the service asks by id for a charge that the

@@ -15,7 +15,10 @@
 mod api;
 mod objects;
 mod search;
+mod status;
 mod webhook;
+
+use std::collections::BTreeSet;
 
 use async_trait::async_trait;
 use reqwest::StatusCode;
@@ -26,8 +29,9 @@ use time::OffsetDateTime;
 use uuid::Uuid;
 
 use self::api::{Api, parse};
-use self::objects::{ApiError, Intent};
+use self::objects::{ApiError, Dispute, Intent};
 use self::search::IntentSearch;
+use self::status::to_charge;
 use super::client::{API_KEY_SETTING, Client, Response, optional_secret, send};
 use super::{
     Charge, ChargePage, ChargeQuery, ChargeRequest, ChargeStatus, Gateway, GatewayConfig,
@@ -42,6 +46,9 @@ const WITH_REFUNDS: (&str, &str) = ("expand[]", "latest_charge.refunds");
 /// does, so an amount would be wrong by a factor of 100:
 /// <https://docs.stripe.com/currencies#special-cases>.
 const OTHER_MINOR_UNITS: [&str; 3] = ["ISK", "MGA", "UGX"];
+
+/// A bank takes up to three months to decide a dispute, and this allows for twice as long.
+const DISPUTE_SECONDS: u64 = 180 * 86_400;
 
 const WEBHOOK_SECRET_SETTING: &str = "GATEWAY_WEBHOOK_SECRET";
 
@@ -88,17 +95,17 @@ impl Gateway for Stripe {
 
     async fn refund(&self, request: &RefundRequest) -> Result<ChargeStatus, GatewayError> {
         let intent = self.retrieve(&request.charge_id).await?;
-        let intent = match intent.to_charge()?.status {
+        let intent = match to_charge(&self.api, &intent).await?.status {
             // A bank is processing the charge, and Stripe cannot cancel the charge at this stage.
             // The service asks again later, and refunds the charge if it has succeeded by then.
             ChargeStatus::Pending if intent.status == "processing" => intent,
             ChargeStatus::Prepared | ChargeStatus::Pending => self.cancel(&intent.id).await?,
             ChargeStatus::Captured => self.create_refund(request).await?,
-            // In the other cases there is nothing to request. That includes a failed refund,
-            // because another refund to the same card would fail too.
+            // In the other cases there is nothing to request. That includes an open dispute, and a
+            // failed refund, because another refund to the same card would fail too.
             _ => intent,
         };
-        Ok(intent.to_charge()?.status)
+        Ok(to_charge(&self.api, &intent).await?.status)
     }
 
     async fn list(
@@ -109,15 +116,21 @@ impl Gateway for Stripe {
         let since = since.unix_timestamp().try_into().unwrap_or(0);
         let with_refunds = [("expand[]", "data.latest_charge.refunds")];
         let page = self.api.list_intents(&with_refunds, cursor).await?;
+        let next = page.next.filter(|_| page.complete_after >= since);
+        let mut intents = page.intents;
+        intents.retain(|intent| intent.created >= since);
+        if next.is_none() {
+            intents.extend(self.lost_intents_before(since).await?);
+        }
         let mut charges = Vec::new();
-        for intent in page.intents.iter().filter(|intent| intent.created >= since) {
+        for intent in intents {
             // Other applications may use the same account. Our intents have both ids in their
             // metadata.
             if let Some(payment_id) = intent.metadata_id("payment_id")
                 && let Some(order_id) = intent.metadata_id("order_id")
             {
                 charges.push(ListedCharge {
-                    charge: intent.to_charge()?,
+                    charge: to_charge(&self.api, &intent).await?,
                     payment_id,
                     order_id,
                     amount: intent.amount,
@@ -125,8 +138,11 @@ impl Gateway for Stripe {
                 });
             }
         }
-        let next = page.next.filter(|_| page.complete_after >= since);
         Ok(Some(ChargePage { charges, next }))
+    }
+
+    fn prepares_charges(&self) -> bool {
+        true
     }
 
     fn verify_webhook(
@@ -139,7 +155,7 @@ impl Gateway for Stripe {
     }
 
     fn warning(&self) -> Option<&'static str> {
-        let key = self.api.client.api_key().ok()??;
+        let key = self.api.client.api_key.as_ref()?;
         (key.starts_with("sk_test_") || key.starts_with("rk_test_")).then_some(
             "GATEWAY_API_KEY is a test key of Stripe: it moves no money, and declines every real card",
         )
@@ -155,7 +171,7 @@ impl Stripe {
             search: IntentSearch::default(),
             webhook_secret: config.webhook_secret.clone(),
         };
-        if stripe.api.client.api_key()?.is_none() {
+        if stripe.api.client.api_key.is_none() {
             return Err(StartError::setting(
                 API_KEY_SETTING,
                 "is required for Stripe",
@@ -163,7 +179,7 @@ impl Stripe {
         }
         // With a wrong path, every request would get 404. `create` takes a 404 to mean an unknown
         // payment method, so the service would decline every order.
-        if stripe.api.client.base_url()?.path() != "/" {
+        if stripe.api.client.url.path() != "/" {
             return Err(StartError::setting(
                 URL_SETTING,
                 "must have no path, as in stripe+https://api.stripe.com",
@@ -258,7 +274,7 @@ impl Stripe {
     /// declined.
     async fn conclude(&self, intent: Intent) -> Result<Charge, GatewayError> {
         if intent.status != "requires_payment_method" {
-            return intent.to_charge();
+            return to_charge(&self.api, &intent).await;
         }
         self.decline(&intent.id, intent.failure().unwrap_or("declined"))
             .await
@@ -272,7 +288,7 @@ impl Stripe {
     ///
     /// If the customer is faster than the cancellation, the charge is captured and pays the order.
     async fn decline(&self, id: &str, reason: &str) -> Result<Charge, GatewayError> {
-        let mut charge = self.cancel(id).await?.to_charge()?;
+        let mut charge = to_charge(&self.api, &self.cancel(id).await?).await?;
         if let ChargeStatus::Declined(own_reason) = &mut charge.status {
             reason.clone_into(own_reason);
         }
@@ -297,8 +313,7 @@ impl Stripe {
 
     /// Asks Stripe to refund the whole intent, and returns the intent in its new state.
     async fn create_refund(&self, request: &RefundRequest) -> Result<Intent, GatewayError> {
-        // The refund needs the payment's id too, because a webhook about a refund carries the
-        // refund's metadata and not the intent's.
+        // A refund inherits no metadata from its intent.
         let form = [
             ("payment_intent", &*request.charge_id),
             ("metadata[payment_id]", &request.payment_id.to_string()),
@@ -316,12 +331,38 @@ impl Stripe {
         self.retrieve(&request.charge_id).await
     }
 
+    /// Returns the intents from before the Unix time `since` whose dispute may have been lost after
+    /// it. A dispute ends months after its charge, when the audit no longer lists that charge.
+    async fn lost_intents_before(&self, since: u64) -> Result<Vec<Intent>, GatewayError> {
+        let opened_since = since.saturating_sub(DISPUTE_SECONDS).to_string();
+        let filter = ("created[gte]", &*opened_since);
+        // localstripe has no disputes.
+        let Some(disputes) = self
+            .api
+            .list_if_offered::<Dispute>("disputes", filter)
+            .await?
+        else {
+            return Ok(Vec::new());
+        };
+        let ids: BTreeSet<String> = disputes
+            .into_iter()
+            .filter(|dispute| dispute.status == "lost")
+            .filter_map(|dispute| dispute.payment_intent)
+            .collect();
+        let mut intents = Vec::new();
+        for id in ids {
+            intents.push(self.retrieve(&id).await?);
+        }
+        intents.retain(|intent| intent.created < since);
+        Ok(intents)
+    }
+
     async fn retrieve(&self, id: &str) -> Result<Intent, GatewayError> {
         parse(&self.fetch(id).await?)
     }
 
     async fn fetch(&self, id: &str) -> Result<Response, GatewayError> {
-        send(self.api.get(&["payment_intents", id], &[WITH_REFUNDS])?).await
+        send(self.api.get(&["payment_intents", id], &[WITH_REFUNDS])).await
     }
 }
 

@@ -20,7 +20,7 @@ use sqlx::PgPool;
 use tokio::sync::Mutex;
 
 use crate::db::pool::is_writable;
-use crate::health::{CONNECTIONS, PROBE, REQUESTS, SIGNING_KEYS, START, STOP};
+use crate::health::{CONNECTIONS, PROBE, REQUESTS, SIGNING_KEYS, START, STOP, WRONG_SETTINGS};
 use crate::http::middleware::NO_STORE;
 use crate::telemetry::metrics;
 
@@ -150,6 +150,7 @@ fn readiness_failures(mut reasons: BTreeMap<String, String>) -> BTreeMap<String,
             REQUESTS,
             CONNECTIONS,
             SIGNING_KEYS,
+            WRONG_SETTINGS,
         ]
         .contains(&component.as_str())
     });

@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use e2e_tests::{Call, MockGateway, Reply, Service};
+use sqlx::{Connection, PgConnection};
 use test_support::foreground::{address, start};
 use test_support::terminal::step;
-use test_support::{Nats, Postgres, Proxy, build};
+use test_support::{Nats, Postgres, Proxy, build, isolated_command, program, wait_until};
+use tokio::process::Command;
 
 /// The gateway keeps a charge of this amount pending for a few seconds.
 pub const PENDING_AMOUNT: i64 = 1_414;
@@ -97,6 +99,9 @@ async fn start_services(postgres: Postgres, nats: Nats) -> anyhow::Result<Stack>
     {
         others.push(start(name, &postgres, &nats, &mut moved).await?);
     }
+    if std::env::var_os("E2E_DATABASE_URL").is_some() {
+        leave_earlier_gateway(&payments_url, &gateway).await?;
+    }
     for service in [&orders, &relay, &payments].into_iter().chain(&others) {
         service.wait_until_ready(READY_TIMEOUT).await?;
     }
@@ -111,6 +116,31 @@ async fn start_services(postgres: Postgres, nats: Nats) -> anyhow::Result<Stack>
         postgres,
         moved,
     })
+}
+
+/// A given server keeps the payments of earlier runs, but each run has a new gateway, which
+/// payment-service refuses until the move is confirmed. A database with a charge that neither the
+/// fake gateway nor the sandbox has made is left to that refusal.
+async fn leave_earlier_gateway(database_url: &str, gateway: &MockGateway) -> anyhow::Result<()> {
+    let program = program("payment-service").await?;
+    wait_until(READY_TIMEOUT, "the move is confirmed", async || {
+        let real = "SELECT FROM payments WHERE charge_id !~ ('^(ch|sandbox)-' || id) LIMIT 1";
+        let mut db = PgConnection::connect(database_url).await?;
+        if sqlx::query(real).fetch_optional(&mut db).await?.is_some() {
+            return Ok(());
+        }
+        let output = Command::from(isolated_command(&program))
+            .args(["confirm-move", "--yes"])
+            .env("DATABASE_URL", database_url)
+            .env("PAYMENT_GATEWAY_URL", gateway.url())
+            .output()
+            .await?;
+        let error = String::from_utf8_lossy(&output.stderr);
+        anyhow::ensure!(output.status.success(), "{error}");
+        Ok(())
+    })
+    .await?;
+    Ok(())
 }
 
 /// The demo stalls its gateway and reads its ledger, which the built-in sandbox does not allow.

@@ -1,67 +1,308 @@
-//! Follows "Move to another gateway or account" in docs/gateway.md.
+//! The service calls only the account that has its charges, until an operator confirms a move.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use e2e_tests::{MockGateway, Reply, Service};
-use sqlx::AssertSqlSafe;
-use test_support::await_rows;
+use e2e_tests::{FakeStripe, MockGateway, Pair, Reply, Service, StripeReply};
+use test_support::outboxctl::{CtlOutput, capture};
+use test_support::processes::run_to_end;
+use test_support::requests::try_send;
 use test_support::rows::run;
+use test_support::{await_rows, eventually, http_client, private_folder};
 use uuid::Uuid;
 
 use super::money::pair;
+use super::stripe_faults::{self, place};
 use crate::support::WAIT_TIMEOUT;
+use crate::support::health::await_unhealthy;
 use crate::support::orders::{event_of, paid};
 use crate::support::outboxctl::payments_ctl;
-use crate::support::pages::sql_blocks;
 use crate::support::write_off::write_off;
+
+const URL: &str = "PAYMENT_GATEWAY_URL";
+const SANDBOX: [(&str, &str); 1] = [(URL, "sandbox")];
+
+const IS_SANDBOX: &str = "PAYMENT_GATEWAY_URL is sandbox, but";
+const IS_OTHER_ACCOUNT: &str = "an account that knows no charge";
 
 const LOST_RESPONSE: i64 = 501;
 const PENDING: i64 = 502;
 
-#[tokio::test]
-#[ignore = "long drill"]
-async fn a_move_from_a_gateway_that_does_not_answer_charges_nobody_twice() {
-    let [list, write_intents_off] =
-        sql_blocks("docs/gateway.md", "Move to another gateway or account");
-    let old = MockGateway::start(|call| match call.amount() {
+/// Leaves the database as a release that does not record its gateway would.
+const FORGET_GATEWAY: &str = "DELETE FROM accepted_gateways";
+
+async fn start(pair: &Pair, gateway: &[(&str, &str)]) -> Service {
+    let common = [
+        ("DATABASE_URL", &*pair.payments_url),
+        ("DATABASE_POOL", "10"),
+        ("NATS_URL", pair.nats.url()),
+        ("CONSUMER_BACKOFF_MAX", "200ms"),
+        ("CONSUMER_MAX_ATTEMPTS", "2"),
+    ];
+    let settings = [&common, gateway].concat();
+    Service::start("payment-service", &settings).await.unwrap()
+}
+
+async fn stop(service: &Service) {
+    service.terminate(WAIT_TIMEOUT).await.unwrap();
+}
+
+async fn confirm_move(pair: &Pair, gateway_url: &str, flags: &[&str]) -> CtlOutput {
+    let arguments = [&["confirm-move"], flags].concat();
+    let settings = [("DATABASE_URL", &*pair.payments_url), (URL, gateway_url)];
+    capture(run_to_end("payment-service", &arguments, &settings).await)
+}
+
+/// Waits until `/health/ready` has this status, and a body with this text.
+async fn await_readiness(service: &Service, status: u16, text: &str) {
+    eventually(WAIT_TIMEOUT, text, async || {
+        let ready = try_send(http_client().get(service.admin_url("/health/ready"))).await;
+        let ready = ready.map_err(|error| error.to_string())?;
+        let fits = ready.status == status && ready.body.contains(text);
+        fits.then_some(()).ok_or(ready.body)
+    })
+    .await;
+}
+
+/// Waits until the order's event has failed for this reason, more often than a dead letter takes.
+async fn await_waiting(pair: &Pair, order: Uuid, reason: &str) {
+    let sql = format!(
+        "SELECT failures > 2, last_error LIKE '%{reason}%' FROM parked_events WHERE aggregate_id = '{order}'"
+    );
+    await_rows(&pair.payments_db, &sql, &["t,t"]).await;
+}
+
+/// A gateway that answers no look-up, so a lost response stays in doubt.
+async fn failing_gateway() -> MockGateway {
+    let gateway = MockGateway::start(|call| match call.amount() {
         LOST_RESPONSE => Reply::DoneWithTruncatedResponse,
         PENDING => Reply::Pending(Duration::from_hours(1)),
         _ => Reply::Done,
     })
     .await;
-    old.forbid_look_ups();
+    gateway.forbid_look_ups();
+    gateway
+}
+
+async fn place_in_doubt(pair: &Pair, gateway: &MockGateway) -> Uuid {
+    let order = pair.place(LOST_RESPONSE, "EUR").await.id;
+    eventually(WAIT_TIMEOUT, "the gateway has the money", async || {
+        let statuses = gateway.statuses_of(order);
+        (statuses == ["captured"]).then_some(()).ok_or(statuses)
+    })
+    .await;
+    order
+}
+
+#[tokio::test]
+async fn the_sandbox_and_another_account_charge_nothing_for_a_shop_that_uses_stripe() {
+    let stripe = FakeStripe::start(|_| StripeReply::Done).await;
+    let other = FakeStripe::start(|_| StripeReply::Done).await;
+    let pair = stripe_faults::pair(&stripe).start().await;
+    pair.await_status(place(&pair, 100).await, "paid").await;
+    stop(&pair.payments[0]).await;
+
+    let mut waiting = Vec::new();
+    for is_recorded in [true, false] {
+        if !is_recorded {
+            run(&pair.payments_db, FORGET_GATEWAY).await;
+        }
+        for (settings, reason) in [
+            (&SANDBOX[..], IS_SANDBOX),
+            (&other.settings(), IS_OTHER_ACCOUNT),
+        ] {
+            let wrong = start(&pair, settings).await;
+            let order = place(&pair, 100).await;
+            await_readiness(&wrong, 503, reason).await;
+            await_waiting(&pair, order, reason).await;
+            stop(&wrong).await;
+            waiting.push(order);
+        }
+    }
+    let stored = "SELECT count(*), (SELECT count(*) FROM charge_intents) FROM payments";
+    await_rows(&pair.payments_db, stored, &["1,0"]).await;
+    assert!(other.intents().is_empty());
+
+    pair.payments[0].restart().await.unwrap();
+    for order in waiting {
+        pair.await_status(order, "paid").await;
+    }
+    assert_eq!(stripe.charges().len(), 5);
+}
+
+#[tokio::test]
+async fn a_charge_in_doubt_keeps_other_gateways_out_although_no_payment_is_stored() {
+    let old = failing_gateway().await;
+    let new = MockGateway::start(|_| Reply::Done).await;
+    let pair = pair(&old).start().await;
+    let order = place_in_doubt(&pair, &old).await;
+    stop(&pair.payments[0]).await;
+
+    for is_recorded in [true, false] {
+        if !is_recorded {
+            run(&pair.payments_db, FORGET_GATEWAY).await;
+        }
+        for (url, reason) in [(new.url(), IS_OTHER_ACCOUNT), ("sandbox", IS_SANDBOX)] {
+            let wrong = start(&pair, &[(URL, url)]).await;
+            await_readiness(&wrong, 503, reason).await;
+            await_waiting(&pair, order, reason).await;
+            stop(&wrong).await;
+        }
+    }
+    assert_eq!(new.calls(), []);
+
+    old.allow_look_ups();
+    let new_address = format!("{}/v2", old.url());
+    let _service = start(&pair, &[(URL, &new_address)]).await;
+    pair.await_status(order, "paid").await;
+    assert_eq!(old.statuses_of(order), ["captured"]);
+}
+
+#[tokio::test]
+async fn the_first_real_gateway_and_its_new_key_need_no_confirmation() {
+    let pair = Pair::start().await;
+    paid(&pair).await;
+
+    // The first key is mistyped, and leaves an intent that no account knows.
+    let wrong_key = FakeStripe::start(|_| StripeReply::Error(401, "api_key_expired")).await;
+    let mistyped = start(&pair, &wrong_key.settings()).await;
+    await_readiness(&pair.payments[0], 503, IS_SANDBOX).await;
+    stop(&pair.payments[0]).await;
+    let order = place(&pair, 100).await;
+    await_waiting(&pair, order, "401").await;
+    stop(&mistyped).await;
+
+    let stripe = FakeStripe::start(|_| StripeReply::Done).await;
+    let old_key = start(&pair, &stripe.settings()).await;
+    pair.await_status(order, "paid").await;
+    let [url, ..] = stripe.settings();
+    let new_key = start(&pair, &[url, ("GATEWAY_API_KEY", "sk_test_new")]).await;
+    for service in [&new_key, &old_key] {
+        service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+    }
+    stop(&old_key).await;
+    pair.await_status(place(&pair, 100).await, "paid").await;
+    assert_eq!(stripe.charges().len(), 2);
+}
+
+#[tokio::test]
+async fn a_gateway_that_does_not_answer_stops_no_start_and_proves_nothing() {
+    let gateway = failing_gateway().await;
+    let pair = pair(&gateway).start().await;
+    paid(&pair).await;
+    let service = &pair.payments[0];
+
+    // Settings that are on record need no look-up.
+    stop(service).await;
+    service.restart().await.unwrap();
+    paid(&pair).await;
+
+    stop(service).await;
+    run(&pair.payments_db, FORGET_GATEWAY).await;
+    service.restart().await.unwrap();
+    let order = pair.place(100, "EUR").await.id;
+    await_waiting(&pair, order, "cannot tell yet").await;
+    await_unhealthy(service, "payment gateway").await;
+    await_readiness(service, 200, "ready").await;
+    let undecided = confirm_move(&pair, gateway.url(), &["--yes"]).await;
+    assert!(
+        undecided.code == 1 && undecided.err.contains("403"),
+        "{undecided:?}"
+    );
+
+    gateway.allow_look_ups();
+    pair.await_status(order, "paid").await;
+}
+
+#[tokio::test]
+async fn a_url_that_changes_in_its_file_is_checked_before_the_next_charge() {
+    let right = MockGateway::start(|_| Reply::Done).await;
+    let wrong = MockGateway::start(|_| Reply::Done).await;
+    let folder = private_folder("gateway").unwrap();
+    let file = folder.path().join("url");
+    std::fs::write(&file, right.url()).unwrap();
+    let setting = format!("file:{}", file.display());
+    let pair = pair(&right).payment_setting(URL, &setting).start().await;
+    paid(&pair).await;
+
+    std::fs::write(&file, wrong.url()).unwrap();
+    let order = pair.place(100, "EUR").await.id;
+    await_waiting(&pair, order, IS_OTHER_ACCOUNT).await;
+    await_readiness(&pair.payments[0], 503, IS_OTHER_ACCOUNT).await;
+
+    std::fs::write(&file, right.url()).unwrap();
+    pair.await_status(order, "paid").await;
+    await_readiness(&pair.payments[0], 200, "ready").await;
+    assert_eq!(wrong.calls(), []);
+}
+
+#[tokio::test]
+async fn a_copy_for_staging_can_move_to_the_sandbox_unless_a_loss_is_open() {
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    let pair = pair(&gateway).start().await;
+    let db = &pair.payments_db;
+    paid(&pair).await;
+    stop(&pair.payments[0]).await;
+
+    let loss = "INSERT INTO data_loss_incidents (incident_id, kind, stream, first_sequence, last_sequence, events)
+                VALUES (gen_random_uuid(), 'outbox_rolled_back', 'PAYMENTS', 1, 1, 1)";
+    run(db, loss).await;
+    let refused = confirm_move(&pair, "sandbox", &["--yes"]).await;
+    assert!(
+        refused.code == 1 && refused.err.contains("lost changes"),
+        "{refused:?}"
+    );
+    run(db, "DELETE FROM data_loss_incidents").await;
+
+    let staging = start(&pair, &SANDBOX).await;
+    await_readiness(&staging, 503, IS_SANDBOX).await;
+    let confirmed = confirm_move(&pair, "sandbox", &["--yes"]).await;
+    assert!(confirmed.out.contains("is confirmed"), "{confirmed:?}");
+    paid(&pair).await;
+    assert_eq!(gateway.charges().len(), 1);
+}
+
+/// Follows "Move to another gateway or account" in docs/gateway.md, but leaves an old instance running.
+#[tokio::test]
+#[ignore = "long drill"]
+async fn a_move_from_a_gateway_that_does_not_answer_charges_nobody_twice() {
+    let old = failing_gateway().await;
     let pair = pair(&old).start().await;
     let db = &pair.payments_db;
     let paid_before = paid(&pair).await.id;
     let pending = pair.place(PENDING, "EUR").await.id;
-    let in_doubt = pair.place(LOST_RESPONSE, "EUR").await.id;
+    let in_doubt = place_in_doubt(&pair, &old).await;
     await_rows(db, "SELECT count(*) FROM payments", &["2"]).await;
-    await_rows(db, "SELECT is_repeat FROM charge_intents", &["t"]).await;
-    assert_eq!(old.statuses_of(in_doubt), ["captured"]);
 
-    // Steps 2 to 4.
-    pair.payments[0].terminate(WAIT_TIMEOUT).await.unwrap();
-    let placed_meanwhile = pair.place(100, "EUR").await.id;
-    let listed: Vec<Uuid> = sqlx::query_scalar(AssertSqlSafe(list))
-        .fetch_all(db)
-        .await
-        .unwrap();
-    assert_eq!(BTreeSet::from_iter(listed), [pending, in_doubt].into());
-    run(db, &write_intents_off).await;
-
-    // Step 6.
     let new = MockGateway::start(|_| Reply::Done).await;
-    let settings = [
-        ("DATABASE_URL", &*pair.payments_url),
-        ("NATS_URL", pair.nats.url()),
-        ("PAYMENT_GATEWAY_URL", new.url()),
-    ];
-    let _moved = Service::start("payment-service", &settings).await.unwrap();
-    pair.await_status(placed_meanwhile, "paid").await;
+    let moved = start(&pair, &[(URL, new.url())]).await;
+    await_readiness(&moved, 503, IS_OTHER_ACCOUNT).await;
+    for (flags, conclusion) in [
+        (&[][..], "Nothing was changed"),
+        (&["--yes"], "The move is confirmed"),
+    ] {
+        let open = "SELECT count(*) FROM charge_intents WHERE closed_at IS NULL";
+        await_rows(db, open, &["1"]).await;
+        let output = confirm_move(&pair, new.url(), flags).await;
+        for text in [
+            "at the old gateway: 2",
+            &pending.to_string(),
+            &in_doubt.to_string(),
+            conclusion,
+        ] {
+            assert!(output.code == 0 && output.out.contains(text), "{output:?}");
+        }
+    }
+    // The old gateway is back, and knows all stored charges. Its instance must not take over again.
+    old.allow_look_ups();
+    await_readiness(&pair.payments[0], 503, IS_OTHER_ACCOUNT).await;
+    await_readiness(&moved, 200, "ready").await;
+    let placed_later = paid(&pair).await.id;
     pair.await_status(in_doubt, "declined").await;
+    let repeat = confirm_move(&pair, new.url(), &["--yes"]).await;
+    assert!(repeat.out.contains("need no confirmation"), "{repeat:?}");
+    stop(&pair.payments[0]).await;
 
-    // Steps 7 and 8, and a later cancellation of an order that was paid at the old gateway.
+    // The operator ends the pending order, and a customer cancels one that was paid at the old gateway.
     for order in [pending, paid_before] {
         pair.cancel(order).await;
         let problem = format!("{order} is not refunded: the gateway does not know the charge");
@@ -70,5 +311,6 @@ async fn a_move_from_a_gateway_that_does_not_answer_charges_nobody_twice() {
     }
     await_rows(db, "SELECT * FROM outboxctl_problems()", &[]).await;
     let charged: Vec<Uuid> = new.charges().iter().map(|charge| charge.order_id).collect();
-    assert_eq!(charged, [placed_meanwhile]);
+    assert_eq!(charged, [placed_later]);
+    assert_eq!(old.charges().len(), 3);
 }

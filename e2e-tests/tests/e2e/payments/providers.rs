@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use e2e_tests::{Call, MockGateway, Pair, PairBuilder, Reply};
 use test_support::outboxctl::kinds;
-use test_support::{Postgres, await_rows, eventually};
+use test_support::rows::run;
+use test_support::{Postgres, await_rows, eventually, http_client};
 use uuid::Uuid;
 
+use super::disputes::look_up_until;
 use super::money::audit_charges;
 use crate::support::WAIT_TIMEOUT;
 use crate::support::orders::paid;
@@ -398,6 +400,39 @@ async fn a_restore_repeats_no_charge_and_no_event_although_every_key_has_expired
         &["0"],
     )
     .await;
+}
+
+#[tokio::test]
+async fn the_refund_of_a_declined_payment_is_a_problem_once_it_has_been_pending_for_14_days() {
+    let gateway = MockGateway::start(|call| match call.attempt {
+        _ if call.is_refund() => Reply::Pending(FOREVER),
+        _ if call.key == "late" => Reply::Done,
+        1 => Reply::Status(503),
+        _ => Reply::Rejected("in_flight"),
+    });
+    let gateway = gateway.await.showing_pending_refunds();
+    let pair = pair(&gateway).payment_setting("GATEWAY_PROCESSING_TIME", "10ms");
+    let pair = pair.start().await;
+    let db = &pair.payments_db;
+    let order = pair.place(100, "EUR").await.id;
+    pair.await_status(order, "declined").await;
+    // The first request takes the money after all.
+    let late = http_client().post(format!("{}/charges", gateway.url()));
+    let late = late.header("Idempotency-Key", "late");
+    late.json(&gateway.calls()[0].json()).send().await.unwrap();
+    let is_accepted = "SELECT charge_id IS NOT NULL, refund_error FROM payments";
+    await_rows(db, is_accepted, &["t,"]).await;
+    let problems = "SELECT count(*) FROM outboxctl_problems()";
+    await_rows(db, problems, &["0"]).await;
+
+    let days_pass = "UPDATE payments SET refund_requested_at = now() - interval '15 days'";
+    run(db, days_pass).await;
+    look_up_until(&pair, problems, "1").await;
+    let problem = format!("for order {order} is not refunded: the refund is pending");
+    payments_ctl(&pair).await_problem(&problem).await;
+
+    gateway.set_status(order, "refunded");
+    look_up_until(&pair, problems, "0").await;
 }
 
 #[tokio::test]

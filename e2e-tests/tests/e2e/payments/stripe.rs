@@ -388,6 +388,69 @@ async fn a_refund_is_final_only_when_it_has_succeeded() {
     }
 }
 
+async fn status_of(stripe: &dyn Gateway) -> ChargeStatus {
+    let query = ChargeQuery::recorded(Uuid::nil(), Some("pi_1"));
+    stripe.look_up(&query).await.unwrap().unwrap().status
+}
+
+#[tokio::test]
+async fn the_refunds_beyond_the_ten_that_a_charge_embeds_count_too() {
+    let refunds: Vec<Value> = (0..125)
+        .map(|n| json!({"id": format!("re_{n}"), "amount": 4, "status": "succeeded"}))
+        .collect();
+    let stripe = scripted(move |uri| match (uri.path(), uri.query()) {
+        ("/v1/refunds", Some("payment_intent=pi_1&limit=100")) => {
+            (200, json!({"data": refunds[..100], "has_more": true}))
+        }
+        ("/v1/refunds", Some("payment_intent=pi_1&limit=100&starting_after=re_99")) => {
+            (200, json!({"data": refunds[100..], "has_more": false}))
+        }
+        _ => {
+            let mut intent = succeeded("pi_1", Uuid::nil(), 0, &json!(refunds[..10]));
+            intent["latest_charge"]["refunds"]["has_more"] = true.into();
+            (200, intent)
+        }
+    });
+    assert_eq!(status_of(&*stripe.await).await, ChargeStatus::Refunded);
+}
+
+#[tokio::test]
+async fn only_a_lost_dispute_over_all_that_is_left_returns_the_money() {
+    for (status, amount, is_refundable, refunded, expected) in [
+        (
+            "warning_needs_response",
+            500,
+            true,
+            0,
+            ChargeStatus::Captured,
+        ),
+        ("warning_closed", 500, true, 0, ChargeStatus::Captured),
+        ("under_review", 500, false, 0, ChargeStatus::Disputed),
+        ("appeal_under_review", 500, false, 0, ChargeStatus::Disputed),
+        ("won", 500, true, 0, ChargeStatus::Captured),
+        ("lost", 400, false, 0, ChargeStatus::Captured),
+        ("lost", 400, false, 100, ChargeStatus::Refunded),
+        ("lost", 510, false, 0, ChargeStatus::Refunded),
+    ] {
+        let stripe = scripted(move |uri| {
+            if uri.path() == "/v1/disputes" {
+                let dispute = json!({"id": "du_1", "status": status, "amount": amount,
+                                     "is_charge_refundable": is_refundable, "payment_intent": "pi_1"});
+                return (200, json!({"data": [dispute], "has_more": false}));
+            }
+            let refunds = json!([{"amount": refunded, "status": "succeeded"}]);
+            let mut intent = succeeded("pi_1", Uuid::nil(), 0, &refunds);
+            intent["latest_charge"]["disputed"] = true.into();
+            (200, intent)
+        });
+        assert_eq!(
+            status_of(&*stripe.await).await,
+            expected,
+            "{status} {amount}"
+        );
+    }
+}
+
 #[tokio::test]
 async fn an_intent_that_the_search_lacks_is_found_in_the_list() {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();

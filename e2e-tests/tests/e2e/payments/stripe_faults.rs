@@ -26,7 +26,7 @@ use crate::support::write_off::write_off;
 /// An amount whose payment waits for 3-D Secure.
 const NEEDS_AUTHENTICATION: i64 = 300;
 
-fn pair(stripe: &FakeStripe) -> PairBuilder {
+pub fn pair(stripe: &FakeStripe) -> PairBuilder {
     let builder = Pair::builder().payment_setting("CONSUMER_BACKOFF_MAX", "200ms");
     with_stripe(builder, stripe)
 }
@@ -45,7 +45,7 @@ fn ordinary(call: &StripeCall) -> StripeReply {
     }
 }
 
-async fn place(pair: &Pair, amount: i64) -> Uuid {
+pub async fn place(pair: &Pair, amount: i64) -> Uuid {
     let order = pair
         .api
         .place_with(Uuid::new_v4(), amount, "EUR", Some(VISA));
@@ -63,7 +63,7 @@ async fn await_paid(pair: &Pair, condition: &str, count: usize) {
 }
 
 /// The account agrees with the orders, and nothing waits.
-async fn assert_settled(pair: &Pair, stripe: &FakeStripe, orders: &[Uuid]) {
+pub async fn assert_settled(pair: &Pair, stripe: &FakeStripe, orders: &[Uuid]) {
     pair.assert_guarantees(&orders.iter().copied().collect())
         .await;
     eventually(WAIT_TIMEOUT, "the account agrees", async || {
@@ -78,7 +78,7 @@ async fn assert_settled(pair: &Pair, stripe: &FakeStripe, orders: &[Uuid]) {
 }
 
 /// Sends a webhook about the order's payment, and waits until a look-up has followed.
-async fn notify(pair: &Pair, stripe: &FakeStripe, event_type: &str, order: Uuid) {
+pub async fn notify(pair: &Pair, stripe: &FakeStripe, event_type: &str, order: Uuid) {
     let count_checks = async || -> i64 {
         let sql = "SELECT count(*) FROM processed_events WHERE consumer = 'timeouts'";
         sqlx::query_scalar(sql)
@@ -230,7 +230,7 @@ async fn the_webhooks_that_confirm_a_final_payment_cost_no_look_up() {
 }
 
 #[tokio::test]
-async fn only_the_audit_notices_that_a_refund_from_the_dashboard_has_failed() {
+async fn a_refund_from_the_dashboard_that_the_bank_returns_is_critical() {
     let stripe = FakeStripe::start(ordinary).await;
     let pair = pair(&stripe).start().await;
     let order = place(&pair, 100).await;
@@ -240,20 +240,29 @@ async fn only_the_audit_notices_that_a_refund_from_the_dashboard_has_failed() {
     pair.await_status(order, "refunded").await;
 
     stripe.change(order, StripeIntent::return_refund);
-    for event_type in ["refund.failed", "refund.updated", "charge.refund.updated"] {
-        let sent = stripe.notify(&pair.payments[0], event_type, order);
-        assert_eq!(sent.await.unwrap(), 200);
-    }
-    // A webhook commits its timeout before it responds, so none can be on its way.
-    let checks = "SELECT (SELECT count(*) FROM inbox_timeouts), count(*) FROM processed_events
-                  WHERE consumer = 'timeouts'";
-    await_rows(&pair.payments_db, checks, &["0,1"]).await;
+    notify(&pair, &stripe, "refund.failed", order).await;
+    let reason = "the refund has failed and is not repeated: expired_or_canceled_card";
+    payments_ctl(&pair)
+        .await_problem(&format!("for order {order} is not refunded: {reason}"))
+        .await;
+}
 
-    let audit = audit_with(&pair, &stripe.settings(), &["--json"]).await;
-    assert_eq!(
-        (audit.code, kinds(&audit.json())["charge_differs"].len()),
-        (1, 1)
-    );
+#[tokio::test]
+async fn a_thin_event_is_refused_with_a_warning_that_asks_for_snapshot_events() {
+    let stripe = FakeStripe::start(ordinary).await;
+    let pair = pair(&stripe).payment_setting("RUST_LOG", "warn");
+    let pair = pair.start().await;
+    let service = &pair.payments[0];
+
+    assert_eq!(stripe.notify_thinly(service).await.unwrap(), 400);
+
+    eventually(WAIT_TIMEOUT, "the warning is logged", async || {
+        let log = service.log();
+        log.contains("sends snapshot events")
+            .then_some(())
+            .ok_or(log)
+    })
+    .await;
 }
 
 /// If each signature cost a hash of the body, these requests would take many minutes.
@@ -351,11 +360,11 @@ async fn a_refund_that_the_bank_returns_is_critical_and_is_not_repeated() {
 #[tokio::test]
 #[ignore = "long drill"]
 async fn a_payment_that_an_operator_has_taken_over_is_never_refunded() {
-    let is_disputed = Arc::new(AtomicBool::new(true));
-    let disputed = Arc::clone(&is_disputed);
+    let is_refused = Arc::new(AtomicBool::new(true));
+    let refused = Arc::clone(&is_refused);
     let stripe = FakeStripe::start(move |call| match call.step {
-        Step::Refund if disputed.load(Ordering::SeqCst) => {
-            StripeReply::Error(400, "charge_disputed")
+        Step::Refund if refused.load(Ordering::SeqCst) => {
+            StripeReply::Error(400, "balance_insufficient")
         }
         _ => StripeReply::Done,
     });
@@ -366,7 +375,8 @@ async fn a_payment_that_an_operator_has_taken_over_is_never_refunded() {
     pair.await_status(order, "paid").await;
     pair.cancel(order).await;
     let ctl = payments_ctl(&pair);
-    ctl.await_problem("is not refunded: charge_disputed").await;
+    ctl.await_problem("is not refunded: balance_insufficient")
+        .await;
 
     write_off(&pair, pair.payment_of(order).await.unwrap().id).await;
     await_rows(
@@ -375,7 +385,7 @@ async fn a_payment_that_an_operator_has_taken_over_is_never_refunded() {
         &["0"],
     )
     .await;
-    is_disputed.store(false, Ordering::SeqCst);
+    is_refused.store(false, Ordering::SeqCst);
     notify(&pair, &stripe, "charge.refunded", order).await;
     assert_eq!(stripe.intents()[0].refunds, [""; 0]);
     ctl.json(&["status"]).await;

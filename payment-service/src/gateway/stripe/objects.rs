@@ -5,13 +5,21 @@ use serde::Deserialize;
 use serde_json::Value;
 use uuid::Uuid;
 
+use crate::gateway::GatewayError;
 use crate::gateway::client::Response;
-use crate::gateway::{Charge, ChargeStatus, GatewayError};
 
 #[derive(Deserialize)]
 pub struct List<T> {
     pub data: Vec<T>,
     pub has_more: bool,
+}
+
+/// An entry of a list, whose id is the cursor of the next page.
+#[derive(Deserialize)]
+pub struct Listed<T> {
+    pub id: String,
+    #[serde(flatten)]
+    pub item: T,
 }
 
 /// A PaymentIntent, which is Stripe's object for a charge.
@@ -32,67 +40,20 @@ pub struct Intent {
 }
 
 impl Intent {
-    /// Translates the status of the intent into the service's terms. Stripe describes each status
-    /// at <https://docs.stripe.com/payments/paymentintents/lifecycle>.
-    pub fn to_charge(&self) -> Result<Charge, GatewayError> {
-        let status = match &*self.status {
-            // `requires_payment_method` follows a failed attempt. That is not a decline yet,
-            // because the customer can still pay the intent with another card.
-            "requires_confirmation" | "requires_payment_method" => ChargeStatus::Prepared,
-            "requires_action" | "requires_capture" | "processing" => ChargeStatus::Pending,
-            "succeeded" => self.status_of_refunds()?,
-            "canceled" => ChargeStatus::Declined(self.failure().unwrap_or("cancelled").to_owned()),
-            other => {
-                return Err(GatewayError::in_doubt(format!(
-                    "the intent has the unknown status {other:?}"
-                )));
-            }
-        };
-        Ok(Charge {
-            id: self.id.clone(),
-            status,
-        })
-    }
-
     /// Returns the reason why the last attempt to pay has failed, such as `insufficient_funds`.
     pub fn failure(&self) -> Option<&str> {
         self.last_payment_error.as_ref().map(ApiError::reason)
     }
 
-    /// Works out from the refunds where the money of a successful intent is. Only refunds of the
-    /// whole amount count, so a charge of 100 euros of which somebody has refunded 30 is still
-    /// captured.
-    fn status_of_refunds(&self) -> Result<ChargeStatus, GatewayError> {
-        let refunds = List::<Refund>::deserialize(&self.latest_charge["refunds"])
-            .map_err(|_| GatewayError::in_doubt("invalid response: the intent lacks its refunds"))?
-            .data;
-        let total = |statuses: &[&str]| -> i64 {
-            refunds
-                .iter()
-                .filter(|refund| statuses.contains(&&*refund.status))
-                .map(|refund| refund.amount)
-                .sum()
-        };
-        if total(&["succeeded"]) >= self.amount {
-            return Ok(ChargeStatus::Refunded);
-        }
-        if total(&["succeeded", "pending", "requires_action"]) >= self.amount {
-            return Ok(ChargeStatus::RefundPending);
-        }
-        Ok(
-            match refunds
-                .iter()
-                .find(|refund| matches!(&*refund.status, "failed" | "canceled"))
-            {
-                Some(refund) => ChargeStatus::RefundFailed(
-                    refund
-                        .failure_reason
-                        .clone()
-                        .unwrap_or(refund.status.clone()),
-                ),
-                None => ChargeStatus::Captured,
-            },
-        )
+    /// Returns the ten newest refunds of a successful intent, which is all that Stripe embeds.
+    pub fn newest_refunds(&self) -> Result<List<Refund>, GatewayError> {
+        List::deserialize(&self.latest_charge["refunds"])
+            .map_err(|_| GatewayError::in_doubt("invalid response: the intent lacks its refunds"))
+    }
+
+    /// Returns true if the intent has ever had a dispute, whatever has become of it.
+    pub fn was_disputed(&self) -> bool {
+        self.latest_charge["disputed"] == true
     }
 
     pub fn metadata_id(&self, name: &str) -> Option<Uuid> {
@@ -101,10 +62,20 @@ impl Intent {
 }
 
 #[derive(Deserialize)]
-struct Refund {
-    amount: i64,
-    status: String,
-    failure_reason: Option<String>,
+pub struct Refund {
+    pub amount: i64,
+    pub status: String,
+    pub failure_reason: Option<String>,
+}
+
+/// A customer's request to their bank for the money: <https://docs.stripe.com/api/disputes/object>.
+#[derive(Deserialize)]
+pub struct Dispute {
+    pub amount: i64,
+    pub status: String,
+    /// True during an inquiry, in which the bank only asks questions and has taken no money.
+    pub is_charge_refundable: bool,
+    pub payment_intent: Option<String>,
 }
 
 /// An error as Stripe reports it: <https://docs.stripe.com/api/errors>. The service never passes

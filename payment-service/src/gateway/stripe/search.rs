@@ -133,7 +133,7 @@ impl IntentSearch {
 async fn search(api: &Api, payment_id: Uuid) -> Result<Option<Vec<String>>, GatewayError> {
     let query = format!("metadata['payment_id']:'{payment_id}'");
     let query = [("query", &*query), ("limit", "100")];
-    let response = send(api.get(&["payment_intents", "search"], &query)?).await?;
+    let response = send(api.get(&["payment_intents", "search"], &query)).await?;
     if matches!(
         response.status,
         StatusCode::BAD_REQUEST | StatusCode::NOT_FOUND

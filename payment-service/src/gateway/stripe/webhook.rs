@@ -6,7 +6,7 @@ use serde_json::Value;
 use subtle::ConstantTimeEq;
 
 use super::api::{CLOCK_TOLERANCE, unix_time};
-use crate::gateway::{Topic, Webhook, WebhookError};
+use crate::gateway::{Subject, Topic, Webhook, WebhookError};
 
 /// Checks the signature and the age of a webhook. Returns `None` if the webhook names no payment.
 ///
@@ -45,17 +45,26 @@ pub fn verify(
         return Err(WebhookError::Expired);
     }
 
-    // Our intents, their charges and our refunds all have the payment's id in their metadata.
     let event: Value = serde_json::from_slice(body).unwrap_or_default();
+    if event["object"] == "v2.core.event" {
+        return Err(WebhookError::Thin);
+    }
+    // Our intents, their charges and our refunds have the payment's id in their metadata. A dispute
+    // and a refund from the dashboard only name their intent.
     let object = &event["data"]["object"];
     let payment_id = object["metadata"]["payment_id"]
         .as_str()
         .and_then(|id| id.parse().ok());
+    let subject = match (payment_id, object["payment_intent"].as_str()) {
+        (Some(payment_id), _) => Subject::Payment(payment_id),
+        (None, Some(intent_id)) => Subject::Charge(intent_id.to_owned()),
+        (None, None) => return Ok(None),
+    };
     let topic = topic_of(
         event["type"].as_str().unwrap_or_default(),
         object["status"].as_str().unwrap_or_default(),
     );
-    Ok(payment_id.map(|payment_id| Webhook { payment_id, topic }))
+    Ok(Some(Webhook { subject, topic }))
 }
 
 /// `status` is that of the event's object: <https://docs.stripe.com/api/events/types>.
@@ -69,6 +78,7 @@ fn topic_of(event_type: &str, status: &str) -> Topic {
         ("charge.refunded" | "charge.refund.updated" | "refund.created" | "refund.updated", _) => {
             Topic::Refund
         }
+        _ if event_type.starts_with("charge.dispute.") => Topic::Dispute,
         _ => Topic::Other,
     }
 }

@@ -1,0 +1,206 @@
+//! The command `payment-service confirm-move`, with which an operator lets the service use another
+//! gateway or account than the one that has its charges. docs/gateway.md has the steps.
+//!
+//! The new gateway cannot tell whether the old one has charged an order. So the command writes every
+//! charge intent off, which declines its order, and lists the money that is left to the operator.
+//! In the same transaction it revokes the old settings, so an instance that still has them can begin
+//! no further charge.
+
+use std::fmt;
+use std::io::{Write, stderr, stdout};
+use std::process::ExitCode;
+
+use outbox_core::telemetry::error_chain;
+use outbox_core::{EventContext, Outbox, with_db_timeout};
+use service_kit::config::ServiceConfig;
+use service_kit::{ConnectionSettings, StartError};
+use sqlx::postgres::PgPoolOptions;
+use sqlx::{Connection, PgConnection};
+use uuid::Uuid;
+
+use crate::SERVICE;
+use crate::guard::{self, Account, History, Refusal};
+
+#[derive(Debug, clap::Args)]
+pub struct Options {
+    /// Confirm the move. Without this flag, the command only lists what is unfinished at the old
+    /// gateway.
+    #[arg(long)]
+    yes: bool,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum MoveError {
+    #[error(
+        "the database has lost changes that are not repaired yet, so nothing was changed. The new \
+         gateway would charge their orders again. Run the service with the old settings until \
+         `outboxctl incidents list` shows no open incident"
+    )]
+    OpenIncident,
+    #[error(transparent)]
+    Undecided(Refusal),
+    #[error(transparent)]
+    Outbox(#[from] outbox_core::Error),
+    #[error("a request to the database failed")]
+    Database(#[from] sqlx::Error),
+}
+
+/// Prints the outcome, and returns the exit code.
+pub async fn run(
+    config: &ServiceConfig,
+    account: &Account,
+    options: &Options,
+) -> Result<ExitCode, StartError> {
+    // These two lines use internals of service-kit, which any release may change. They read
+    // DATABASE_URL exactly as the service does, even if the URL is in a file.
+    let database_url = &config.database.database_url;
+    let database = ConnectionSettings::new("DATABASE_URL", database_url, SERVICE)?;
+
+    match with_db_timeout(confirm(database, account, options)).await {
+        Ok(outcome) => {
+            if let Some(warning) = account.gateway.warning() {
+                let _ = writeln!(stderr(), "{SERVICE}: {warning}");
+            }
+            let _ = writeln!(stdout(), "{outcome}");
+            Ok(ExitCode::SUCCESS)
+        }
+        Err(error) => {
+            let _ = writeln!(stderr(), "{SERVICE}: {}", error_chain(&error));
+            Ok(ExitCode::FAILURE)
+        }
+    }
+}
+
+async fn confirm(
+    database: ConnectionSettings,
+    account: &Account,
+    options: &Options,
+) -> Result<Outcome, MoveError> {
+    // Without this check, a repeat of the command would decline the orders that the new gateway is
+    // charging at that moment.
+    let mut db = database.connect().await?;
+    if account.is_recorded(&mut db).await? {
+        return Ok(Outcome::NoMove);
+    }
+    let history = History::read(&mut db).await?;
+    db.close().await?;
+    match account.compare_with(&history).await {
+        Ok(()) => return Ok(Outcome::NoMove),
+        Err(Refusal::Sandbox | Refusal::OtherAccount) => {}
+        Err(refusal) => return Err(MoveError::Undecided(refusal)),
+    }
+
+    // After a restore, `begin` waits until the service has found out what the database has lost.
+    let outbox = Outbox::new(database.pool(PgPoolOptions::new()));
+    let mut tx = outbox.begin(&EventContext::new("confirm-move")).await?;
+    if has_open_loss(&mut tx).await? {
+        return Err(MoveError::OpenIncident);
+    }
+    if !options.yes {
+        return Ok(Outcome::DryRun(list_unfinished(&mut tx).await?));
+    }
+    guard::lock_intents(&mut tx).await?;
+    let unfinished = list_unfinished(&mut tx).await?;
+    write_intents_off(&mut tx).await?;
+    let now = sqlx::query_scalar!(r#"SELECT clock_timestamp() AS "now!""#)
+        .fetch_one(&mut *tx)
+        .await?;
+    guard::revoke_all(&mut tx).await?;
+    account.record(&mut tx, Some(now)).await?;
+    tx.commit().await?;
+    Ok(Outcome::Confirmed(unfinished))
+}
+
+/// Returns true if a restore or a failover has lost payments that only the old gateway can bring
+/// back. The table belongs to outbox-core, which has no public function for this question.
+async fn has_open_loss(tx: &mut PgConnection) -> sqlx::Result<bool> {
+    sqlx::query_scalar!(
+        r#"
+        SELECT EXISTS (
+            SELECT FROM data_loss_incidents
+            WHERE kind IN ('outbox_rolled_back', 'inbox_rolled_back') AND resolved_at IS NULL
+        ) AS "is_open!"
+        "#,
+    )
+    .fetch_one(tx)
+    .await
+}
+
+/// An order whose money the old gateway may hold.
+struct Unfinished {
+    order_id: Uuid,
+    payment_id: Uuid,
+    state: String,
+    amount: i64,
+    currency: String,
+}
+
+async fn list_unfinished(tx: &mut PgConnection) -> sqlx::Result<Vec<Unfinished>> {
+    sqlx::query_as!(
+        Unfinished,
+        r#"
+        SELECT order_id AS "order_id!", payment_id AS "payment_id!", 'in doubt' AS "state!",
+               amount AS "amount!", currency AS "currency!"
+        FROM charge_intents
+        WHERE closed_at IS NULL
+        UNION ALL
+        SELECT order_id, id, CASE status WHEN 'pending' THEN 'pending' ELSE 'not refunded' END, amount, currency
+        FROM payments
+        WHERE written_off_at IS NULL
+          AND (status = 'pending' OR refund_requested_at IS NOT NULL
+               AND (refund_error IS NOT NULL OR status NOT IN ('declined', 'refunded')))
+        ORDER BY 2
+        "#,
+    )
+    .fetch_all(tx)
+    .await
+}
+
+/// An intent's write-off takes three columns, which schema.sql explains.
+async fn write_intents_off(tx: &mut PgConnection) -> sqlx::Result<()> {
+    sqlx::query!(
+        r#"
+        UPDATE charge_intents
+        SET abandoned_at = coalesce(abandoned_at, now()), closed_at = now(), last_error = 'written off'
+        WHERE closed_at IS NULL
+        "#,
+    )
+    .execute(tx)
+    .await?;
+    Ok(())
+}
+
+enum Outcome {
+    NoMove,
+    DryRun(Vec<Unfinished>),
+    Confirmed(Vec<Unfinished>),
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (unfinished, conclusion) = match self {
+            Self::NoMove => {
+                return f.write_str("These settings need no confirmation. Nothing was changed.");
+            }
+            Self::DryRun(unfinished) => (
+                unfinished,
+                "Nothing was changed. Add --yes to confirm the move, which declines the orders \
+                 that are in doubt.",
+            ),
+            Self::Confirmed(unfinished) => (
+                unfinished,
+                "The move is confirmed. Save this list, and return its money at the old gateway: \
+                 see docs/gateway.md.",
+            ),
+        };
+        writeln!(f, "Unfinished at the old gateway: {}", unfinished.len())?;
+        for row in unfinished {
+            writeln!(
+                f,
+                "{}: payment {} of {} {} for order {}",
+                row.state, row.payment_id, row.amount, row.currency, row.order_id
+            )?;
+        }
+        f.write_str(conclusion)
+    }
+}

@@ -1,0 +1,86 @@
+//! Works out where the money of an intent is, from its status, its refunds and its disputes.
+
+use super::api::Api;
+use super::objects::{Dispute, Intent, Refund};
+use crate::gateway::{Charge, ChargeStatus, GatewayError};
+
+/// Stripe fails a pending refund for this reason when a dispute begins. The card is not at fault, so
+/// another refund can succeed after the dispute.
+const OVERTAKEN_BY_DISPUTE: &str = "charge_for_pending_refund_disputed";
+
+/// Translates an intent into the service's terms. Only an intent with a dispute or with more than ten
+/// refunds costs a request. Stripe describes each status at
+/// <https://docs.stripe.com/payments/paymentintents/lifecycle>.
+pub async fn to_charge(api: &Api, intent: &Intent) -> Result<Charge, GatewayError> {
+    let status = match &*intent.status {
+        // `requires_payment_method` follows a failed attempt. That is not a decline yet, because the
+        // customer can still pay the intent with another card.
+        "requires_confirmation" | "requires_payment_method" => ChargeStatus::Prepared,
+        "requires_action" | "requires_capture" | "processing" => ChargeStatus::Pending,
+        "succeeded" => {
+            let of_intent = ("payment_intent", &*intent.id);
+            let mut refunds = intent.newest_refunds()?;
+            if refunds.has_more {
+                refunds.data = api.list_all("refunds", of_intent).await?;
+            }
+            let mut disputes = Vec::new();
+            if intent.was_disputed() {
+                disputes = api.list_all("disputes", of_intent).await?;
+            }
+            status_after_capture(intent.amount, &refunds.data, &disputes)
+        }
+        "canceled" => ChargeStatus::Declined(intent.failure().unwrap_or("cancelled").to_owned()),
+        other => {
+            return Err(GatewayError::in_doubt(format!(
+                "the intent has the unknown status {other:?}"
+            )));
+        }
+    };
+    Ok(Charge {
+        id: intent.id.clone(),
+        status,
+    })
+}
+
+/// Only the whole amount counts. A charge of 100 euros of which somebody has refunded 30 is still
+/// captured, and is refunded once the shop also loses a dispute over the other 70.
+fn status_after_capture(amount: i64, refunds: &[Refund], disputes: &[Dispute]) -> ChargeStatus {
+    let refunded = |statuses: &[&str]| -> i64 {
+        refunds
+            .iter()
+            .filter(|refund| statuses.contains(&&*refund.status))
+            .map(|refund| refund.amount)
+            .sum()
+    };
+    let lost: i64 = disputes
+        .iter()
+        .filter(|dispute| dispute.status == "lost")
+        .map(|dispute| dispute.amount)
+        .sum();
+    if lost + refunded(&["succeeded"]) >= amount {
+        return ChargeStatus::Refunded;
+    }
+    if lost + refunded(&["succeeded", "pending", "requires_action"]) >= amount {
+        return ChargeStatus::RefundPending;
+    }
+    if disputes.iter().any(blocks_refund) {
+        return ChargeStatus::Disputed;
+    }
+    refunds
+        .iter()
+        .filter(|refund| matches!(&*refund.status, "failed" | "canceled"))
+        .map(|refund| refund.failure_reason.as_ref().unwrap_or(&refund.status))
+        .find(|reason| *reason != OVERTAKEN_BY_DISPUTE)
+        .map_or(ChargeStatus::Captured, |reason| {
+            ChargeStatus::RefundFailed(reason.clone())
+        })
+}
+
+/// The closed statuses are listed, and not the open ones, because Stripe adds stages such as appeals.
+fn blocks_refund(dispute: &Dispute) -> bool {
+    let is_closed = matches!(
+        &*dispute.status,
+        "won" | "lost" | "warning_closed" | "prevented"
+    );
+    !is_closed && !dispute.is_charge_refundable
+}

@@ -1,0 +1,373 @@
+//! Keeps the service from calling another gateway or account than the one that has its charges.
+//!
+//! A look-up prevents a second charge only if it reaches the account that has the first. Without
+//! this module:
+//!
+//! 1. The gateway takes the money for order 42, and goes down before it responds.
+//! 2. Somebody points the service at another gateway.
+//! 3. The retry finds no charge there, so the customer pays again.
+//!
+//! And with the sandbox in place of the real gateway, every order would be paid without money.
+//!
+//! So an instance calls its gateway only while the table `accepted_gateways` has the fingerprint of
+//! its URL and API key. New settings get into that table in one of three ways:
+//!
+//! - No real money can have moved yet, as when a shop leaves the sandbox.
+//! - The gateway knows a charge of this database, so only the key or the address is new.
+//! - An operator confirms a move, with the command in the module `confirm_move`.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use aws_lc_rs::digest::{SHA256, digest};
+use outbox_core::telemetry::error_chain;
+use outbox_core::{HandlerError, with_db_timeout};
+use service_kit::{AppState, StartError, WRONG_SETTINGS};
+use sqlx::{PgConnection, PgExecutor, PgPool};
+use time::OffsetDateTime;
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use crate::gateway::{self, ChargeQuery, Gateway, GatewayConfig, SANDBOX};
+
+/// How often an instance checks its settings again.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// The component of `/health/status` that fails while the check has no result.
+const COMPONENT: &str = "payment gateway";
+
+/// Why the instance does not call its gateway.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum Refusal {
+    #[error(
+        "PAYMENT_GATEWAY_URL is sandbox, but this database belongs to a real gateway, so nothing is \
+         charged. Correct the setting. If this is a copy for staging, run `payment-service confirm-move`"
+    )]
+    Sandbox,
+    #[error(
+        "PAYMENT_GATEWAY_URL and GATEWAY_API_KEY name an account that knows no charge of this \
+         database, so nothing is charged. Correct the settings, or run `payment-service confirm-move`"
+    )]
+    OtherAccount,
+    /// The gateway has given no answer, which says nothing about the account.
+    #[error("cannot tell yet whether the gateway has this database's charges: {0}")]
+    Unanswered(String),
+    #[error("cannot check the gateway's settings: {0}")]
+    Unchecked(String),
+}
+
+impl Refusal {
+    /// The event is not at fault, so it waits for the right settings and never becomes a dead letter.
+    pub fn retry(self) -> HandlerError {
+        HandlerError::Unavailable(self.into())
+    }
+}
+
+impl From<sqlx::Error> for Refusal {
+    fn from(error: sqlx::Error) -> Self {
+        Self::Unchecked(error_chain(&error))
+    }
+}
+
+/// A gateway with one fixed URL and API key. An attempt makes all its calls through one `Account`,
+/// so a key that is replaced in its file cannot redirect a call that has passed the check.
+pub struct Account {
+    pub gateway: Arc<dyn Gateway>,
+    /// Identifies the URL and the API key, without revealing them.
+    pub fingerprint: String,
+    pub is_sandbox: bool,
+    is_accepted: AtomicBool,
+    /// Locked during a check, so that a burst of events causes one check and shares its refusal.
+    last_refusal: tokio::sync::Mutex<Option<(Instant, Refusal)>>,
+}
+
+impl Account {
+    /// Reads the settings, and sends no request.
+    pub fn new(config: &GatewayConfig) -> Result<Self, StartError> {
+        let config = config.read_files()?;
+        Ok(Self {
+            gateway: gateway::connect(&config)?,
+            fingerprint: fingerprint(&config),
+            is_sandbox: config.url == SANDBOX,
+            is_accepted: AtomicBool::new(false),
+            last_refusal: tokio::sync::Mutex::default(),
+        })
+    }
+
+    async fn ensure_accepted(&self, db: &PgPool) -> Result<(), Refusal> {
+        let mut last_refusal = self.last_refusal.lock().await;
+        if self.is_accepted.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        if let Some((refused_at, refusal)) = &*last_refusal
+            && refused_at.elapsed() < INTERVAL
+        {
+            return Err(refusal.clone());
+        }
+        let result = with_db_timeout(self.apply_for_acceptance(db)).await;
+        self.is_accepted.store(result.is_ok(), Ordering::Relaxed);
+        *last_refusal = result.clone().err().map(|why| (Instant::now(), why));
+        result
+    }
+
+    /// Adds these settings to `accepted_gateways`, if they need no operator.
+    async fn apply_for_acceptance(&self, db: &PgPool) -> Result<(), Refusal> {
+        if self.is_recorded(db).await? {
+            return Ok(());
+        }
+        let history = History::read(&mut *db.acquire().await?).await?;
+        self.compare_with(&history).await?;
+
+        let mut tx = db.begin().await?;
+        lock_intents(&mut tx).await?;
+        if self.is_recorded(&mut *tx).await? {
+            return Ok(());
+        }
+        // Since the comparison, an operator may have confirmed a move, or an instance with other
+        // settings may have begun the first charge.
+        let current = History::read(&mut tx).await?;
+        if current.moved_at != history.moved_at || (history.is_blank() && current != history) {
+            return Err(Refusal::Unchecked("they have just changed".to_owned()));
+        }
+        if history.is_blank() {
+            revoke_all(&mut tx).await?;
+        }
+        self.record(&mut tx, history.moved_at).await?;
+        Ok(tx.commit().await?)
+    }
+
+    /// Succeeds if this account can carry the history on without a confirmed move.
+    pub async fn compare_with(&self, history: &History) -> Result<(), Refusal> {
+        if self.is_sandbox && (history.has_real_gateway || !history.is_blank()) {
+            return Err(Refusal::Sandbox);
+        }
+        // Right after a move there is no charge to ask for. If that were enough, an instance that
+        // still runs with the old settings would undo the move.
+        let is_after_move = history.has_real_gateway && history.moved_at.is_some();
+        if history.is_blank() && !is_after_move {
+            return Ok(());
+        }
+        for charge in &history.charges {
+            let query = ChargeQuery::recorded(charge.payment_id, charge.charge_id.as_deref());
+            match self.gateway.look_up(&query).await {
+                Ok(Some(_)) => return Ok(()),
+                Ok(None) => {}
+                Err(error) => return Err(Refusal::Unanswered(error.to_string())),
+            }
+        }
+        Err(Refusal::OtherAccount)
+    }
+
+    pub async fn is_recorded(&self, db: impl PgExecutor<'_>) -> sqlx::Result<bool> {
+        sqlx::query_scalar!(
+            r#"SELECT EXISTS (SELECT FROM accepted_gateways WHERE fingerprint = $1) AS "is_recorded!""#,
+            self.fingerprint,
+        )
+        .fetch_one(db)
+        .await
+    }
+
+    pub async fn record(
+        &self,
+        tx: &mut PgConnection,
+        moved_at: Option<OffsetDateTime>,
+    ) -> sqlx::Result<()> {
+        sqlx::query!(
+            r#"
+            WITH sandbox AS (DELETE FROM accepted_gateways WHERE is_sandbox)
+            INSERT INTO accepted_gateways (fingerprint, is_sandbox, prepares_charges, moved_at)
+            VALUES ($1, $2, $3, $4)
+            "#,
+            self.fingerprint,
+            self.is_sandbox,
+            self.gateway.prepares_charges(),
+            moved_at,
+        )
+        .execute(tx)
+        .await?;
+        Ok(())
+    }
+}
+
+fn fingerprint(config: &GatewayConfig) -> String {
+    if config.url == SANDBOX {
+        return SANDBOX.to_owned();
+    }
+    let api_key = config.api_key.as_deref().unwrap_or_default();
+    let settings = format!("{}\n{api_key}", config.url);
+    hex::encode(digest(&SHA256, settings.as_bytes()))
+}
+
+/// Waits for the intents that are being written, and holds new ones back until `tx` ends. The
+/// statement that records an intent checks `accepted_gateways` itself. So `tx` either sees an
+/// instance's intent, or that instance sees what `tx` has revoked.
+pub async fn lock_intents(tx: &mut PgConnection) -> sqlx::Result<()> {
+    sqlx::query!("LOCK TABLE charge_intents IN SHARE ROW EXCLUSIVE MODE")
+        .execute(tx)
+        .await?;
+    Ok(())
+}
+
+pub async fn revoke_all(tx: &mut PgConnection) -> sqlx::Result<()> {
+    sqlx::query!("DELETE FROM accepted_gateways")
+        .execute(tx)
+        .await?;
+    Ok(())
+}
+
+/// What the database knows of its gateway, since the last confirmed move.
+#[derive(PartialEq, Eq)]
+pub struct History {
+    has_real_gateway: bool,
+    moved_at: Option<OffsetDateTime>,
+    /// The newest stored charge of a real gateway, and then some charges that are in doubt.
+    charges: Vec<KnownCharge>,
+}
+
+#[derive(PartialEq, Eq)]
+struct KnownCharge {
+    payment_id: Uuid,
+    charge_id: Option<String>,
+}
+
+impl History {
+    pub async fn read(db: &mut PgConnection) -> sqlx::Result<Self> {
+        let accepted = sqlx::query!(
+            r#"
+            SELECT coalesce(bool_or(NOT is_sandbox), false) AS "has_real_gateway!", max(moved_at) AS moved_at,
+                   bool_or(NOT is_sandbox AND NOT prepares_charges) AS charges_without_id
+            FROM accepted_gateways
+            "#,
+        )
+        .fetch_one(&mut *db)
+        .await?;
+        // An intent without an id may hold money only at a real gateway that does not prepare its
+        // charges. If no gateway is on record, `$2` is NULL. The intent then counts unless it looks
+        // like an ordinary call in flight: a first attempt, in a database that has payments.
+        let charges = sqlx::query_as!(
+            KnownCharge,
+            r#"
+            SELECT id AS "payment_id!", charge_id FROM (
+                SELECT id, charge_id, created_at FROM payments
+                WHERE charge_id NOT LIKE 'sandbox-%' AND written_off_at IS NULL
+                ORDER BY id DESC LIMIT 1
+            ) AS newest
+            WHERE created_at >= coalesce($1::timestamptz, '-infinity')
+            UNION ALL (
+                SELECT payment_id, charge_id FROM charge_intents
+                WHERE closed_at IS NULL
+                  AND (charge_id IS NOT NULL OR coalesce($2, is_repeat OR NOT EXISTS (SELECT FROM payments)))
+                ORDER BY created_at LIMIT 10
+            )
+            "#,
+            accepted.moved_at,
+            accepted.charges_without_id,
+        )
+        .fetch_all(db)
+        .await?;
+        Ok(Self {
+            has_real_gateway: accepted.has_real_gateway,
+            moved_at: accepted.moved_at,
+            charges,
+        })
+    }
+
+    fn is_blank(&self) -> bool {
+        self.charges.is_empty()
+    }
+}
+
+/// Gives the handlers the gateway of the current settings, if the database accepts those settings.
+pub struct Guard {
+    config: GatewayConfig,
+    latest: Mutex<Arc<Account>>,
+}
+
+impl Guard {
+    pub fn new(config: GatewayConfig) -> Result<Self, StartError> {
+        let latest = Mutex::new(Arc::new(Account::new(&config)?));
+        Ok(Self { config, latest })
+    }
+
+    /// Returns the account that an attempt may call. Once the settings are accepted, this method
+    /// asks neither the database nor the gateway.
+    pub async fn account(&self, db: &PgPool) -> Result<Arc<Account>, Refusal> {
+        let account = self
+            .read_settings()
+            .map_err(|error| Refusal::Unchecked(error.to_string()))?;
+        account.ensure_accepted(db).await?;
+        Ok(account)
+    }
+
+    /// Returns the account of the settings that were last read, whether or not they are accepted.
+    pub fn unchecked(&self) -> Arc<Account> {
+        Arc::clone(&self.latest())
+    }
+
+    /// A setting in a file can change while the service runs.
+    fn read_settings(&self) -> Result<Arc<Account>, StartError> {
+        let config = self.config.read_files()?;
+        let mut latest = self.latest();
+        if latest.fingerprint != fingerprint(&config) {
+            *latest = Arc::new(Account::new(&config)?);
+        }
+        Ok(Arc::clone(&latest))
+    }
+
+    fn latest(&self) -> MutexGuard<'_, Arc<Account>> {
+        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the task that keeps the instance unready for as long as its settings are refused.
+    pub fn watch(
+        self: Arc<Self>,
+        state: AppState,
+        shutdown: CancellationToken,
+    ) -> impl Future<Output = ()> {
+        state.health.fail(WRONG_SETTINGS, "not checked yet");
+        async move {
+            shutdown.run_until_cancelled(self.report(&state)).await;
+        }
+    }
+
+    async fn report(&self, AppState { db, health, .. }: &AppState) {
+        let mut is_refused = false;
+        loop {
+            health.set_warning(COMPONENT, self.unchecked().gateway.warning());
+            let result = self.check_again(db).await;
+            match &result {
+                Err(refusal @ (Refusal::Sandbox | Refusal::OtherAccount)) => {
+                    if !is_refused {
+                        tracing::error!("{refusal}");
+                    }
+                    is_refused = true;
+                    health.fail(WRONG_SETTINGS, refusal.to_string());
+                    health.recover(COMPONENT);
+                }
+                Ok(()) => {
+                    is_refused = false;
+                    health.recover(WRONG_SETTINGS);
+                    health.recover(COMPONENT);
+                }
+                // An outage of the gateway must not stop a release, nor take the API down with it.
+                // The instance still charges nothing.
+                Err(refusal @ Refusal::Unanswered(_)) if !is_refused => {
+                    health.fail(COMPONENT, refusal.to_string());
+                    health.recover(WRONG_SETTINGS);
+                }
+                Err(_) => health.report(COMPONENT, &result),
+            }
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+
+    /// Also notices that a move or a restore has removed the settings from `accepted_gateways`.
+    async fn check_again(&self, db: &PgPool) -> Result<(), Refusal> {
+        let account = self.unchecked();
+        if !with_db_timeout(account.is_recorded(db)).await? {
+            account.is_accepted.store(false, Ordering::Relaxed);
+        }
+        self.account(db).await.map(drop)
+    }
+}
