@@ -144,6 +144,23 @@ spec:
             summary: "{{ $labels.service }}: {{ $value }} parked events are waiting for their handler"
             runbook_url: docs/runbook.md#inboxbacklog
 
+        # The gauge leaves out what another running release handles, so a rolling deploy does not fire this alert.
+        - alert: InboxEventsUnhandled
+          expr: max by (namespace, service, consumer, event_type) (inbox_unhandled_events) > 0
+          for: 2m
+          labels: { severity: warning }
+          annotations:
+            summary: "{{ $labels.service }}: {{ $labels.consumer }} has no handler for {{ $labels.event_type }}, so those events and their aggregates wait"
+            runbook_url: docs/runbook.md#inboxeventsunhandled
+
+        - alert: TimeoutsOverdue
+          expr: max by (namespace, service) (inbox_overdue_timeouts) > 0
+          for: 2m
+          labels: { severity: warning }
+          annotations:
+            summary: "{{ $labels.service }}: {{ $value }} timeouts are overdue, and no instance takes them"
+            runbook_url: docs/runbook.md#timeoutsoverdue
+
         - alert: InboxEventsMissing
           expr: max by (namespace, service) (inbox_gaps) > 0
           for: 1m
@@ -284,13 +301,14 @@ spec:
         # In general, one stuck event is only a warning. But if that event is `PaymentCaptured` or `OrderCancelled`, a
         # customer has paid for an order that is not paid. The gauges do not know an event's type, so every event counts.
         #
-        # The parked events of payment-service are left out, because they normally wait for the gateway.
+        # The other parked events of payment-service are left out, because they normally wait for the gateway.
         - alert: OrdersStuck
           expr: |
             group by (namespace, service) (
               outbox_events{service=~"order-service|payment-service", state="failed"} > 0
               or inbox_dead_letters{service=~"order-service|payment-service"} > 0
               or inbox_gaps{service="payment-service"} > 0
+              or inbox_unhandled_events{service="payment-service"} > 0
               or inbox_parked_events{service="order-service"} > 0
             )
           for: 5m

@@ -1,5 +1,6 @@
 //! One order per `Idempotency-Key`, under retries and concurrency.
 
+use e2e_tests::Pair;
 use futures::future::join_all;
 use reqwest::RequestBuilder;
 use reqwest::header::HeaderValue;
@@ -9,7 +10,6 @@ use test_support::requests::send_repeating_503;
 use test_support::{await_rows, http_client};
 use uuid::Uuid;
 
-use crate::support::WAIT_TIMEOUT;
 use crate::support::http::{Response, SharedService, order_of, send, start_without_broker};
 
 fn new_key() -> String {
@@ -229,13 +229,12 @@ async fn a_request_without_a_key_gets_400_with_an_example_that_works() {
 
 #[tokio::test]
 async fn an_order_that_commits_after_its_503_is_not_placed_again_by_the_retry() {
-    let settings = [
-        ("HTTP_RESPONSE_TIMEOUT", "1s"),
-        ("DATABASE_LOCK_TIMEOUT", "10m"),
-    ];
-    let (service, database) = start_without_broker("order-service", &settings).await;
-    service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
-    let db = PgPool::connect(&database).await.unwrap();
+    let builder = Pair::builder()
+        .order_setting("HTTP_RESPONSE_TIMEOUT", "1s")
+        .order_setting("DATABASE_LOCK_TIMEOUT", "10m");
+    let pair = builder.start().await;
+    let service = &pair.orders[0];
+    let db = pair.orders_db.clone();
     let body = order_of(Uuid::new_v4());
     let request = || {
         let request = http_client().post(service.url("/orders"));

@@ -5,10 +5,8 @@ use std::time::{Duration, Instant};
 
 use e2e_tests::{Pair, Service};
 use futures::future::join_all;
-use outbox_core::append;
-use serde_json::{Value, json};
+use serde_json::Value;
 use sqlx::{Connection, PgConnection};
-use test_support::things::{ThingHappened, context};
 use test_support::{await_rows, eventually, http_client};
 use tokio::task::JoinSet;
 use uuid::Uuid;
@@ -220,18 +218,9 @@ async fn requests_that_pile_up_do_not_keep_the_relay_from_the_database() {
     .await;
 
     // The relay needs nothing that the requests wait for.
-    let mut tx = pair.orders_db.begin().await.unwrap();
-
-    let event = append(
-        &mut tx,
-        Uuid::now_v7(),
-        1,
-        &ThingHappened(json!({})),
-        &context(),
-    )
-    .await
-    .unwrap();
-    tx.commit().await.unwrap();
+    let append = "SELECT outbox_append('order', gen_random_uuid(), 1, 'OrderPaid', '{}')";
+    let append = sqlx::query_scalar(append).fetch_one(&pair.orders_db);
+    let event: Uuid = append.await.unwrap();
     await_rows(
         &pair.payments_db,
         &format!("SELECT count(*) FROM processed_events WHERE event_id = '{event}'"),
