@@ -228,8 +228,8 @@ async fn a_replay_brings_back_the_messages_that_a_copy_has_taken() {
     let copy = start(&pair, "payment-service", &copy_url).await;
     copy.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     pair.payments[0].thaw().await.unwrap();
-    let unhandled = "SELECT count(outbox_append('note', gen_random_uuid(), 1, 'NoteTaken', '{}')) FROM generate_series(1, 1000)";
-    run(&pair.orders_db, unhandled).await;
+    let ignored = "SELECT count(outbox_append('note', gen_random_uuid(), 1, 'OrderPaid', '{}')) FROM generate_series(1, 1000)";
+    run(&pair.orders_db, ignored).await;
     await_rows(&pair.payments_db, OPEN_INCIDENTS, &["stream_shared"]).await;
 
     copy.terminate(WAIT_TIMEOUT).await.unwrap();

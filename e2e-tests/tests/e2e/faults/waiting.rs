@@ -161,8 +161,8 @@ async fn status_names_a_missing_event_and_the_command_that_repairs_it() {
 
     let aggregate = format!("order/{order}");
     let problem = format!(
-        "event 1 of order {order} is missing in payment-service; \
-         with the database of order-service: outboxctl replay --aggregate {aggregate}"
+        "event 1 of order {order} is missing in payment-service. If order-service has skipped a sequence, \
+         see docs/runbook.md#inboxeventsmissing. Otherwise, with the database of order-service: outboxctl replay --aggregate {aggregate}"
     );
     let ctl = payments_ctl(&pair);
     eventually(WAIT_TIMEOUT, &problem, async || {

@@ -160,6 +160,11 @@ async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
     .await;
     publish_order_event(&pair, Uuid::now_v7(), Uuid::now_v7(), 2).await;
     insert_stuck_events(&pair).await;
+    let without_handlers = r#"
+        SELECT outbox_append('order', gen_random_uuid(), 1, 'OrderGiftWrapped', '{}');
+        INSERT INTO inbox_timeouts
+        VALUES ('OldName', '42', gen_random_uuid(), now() - interval '2 minutes', '{"ce-dataschemaversion": "1"}', '{}')"#;
+    test_support::rows::run(&pair.orders_db, without_handlers).await;
     let expected_series = [
         r#"outbox_events{state="failed"}"#,
         r#"outbox_events{state="blocked"}"#,

@@ -57,7 +57,7 @@ async fn erase_refuses_while_a_refund_is_retried_and_a_new_event_under_the_key_c
     let order = paid(&pair).await.id;
     let single = Uuid::now_v7();
     let append = |key: Uuid| {
-        sqlx::query("SELECT outbox_append('order', $1, 1, 'OrderArchived', '{}')").bind(key)
+        sqlx::query("SELECT outbox_append('order', $1, 1, 'OrderDeclined', '{}')").bind(key)
     };
     append(single).execute(&pair.orders_db).await.unwrap();
     pair.cancel(order).await;
@@ -172,7 +172,7 @@ async fn an_erased_aggregate_stays_erased_and_its_later_events_take_effect() {
     pair.cancel(newest).await;
     pair.await_status(newest, "refunded").await;
     let after_dead_letter = "WITH changed AS (UPDATE orders SET version = 3 WHERE id = $1)
-                             SELECT outbox_append('order', $1, 3, 'OrderArchived', '{}')";
+                             SELECT outbox_append('order', $1, 3, 'OrderDeclined', '{}')";
     await_processed(
         &pair,
         sqlx::query_scalar(after_dead_letter)
