@@ -20,7 +20,8 @@ pub struct IgnoredType {
 /// Makes the subscription skip each event of this type, including those that are parked already,
 /// until a release registers a handler for the type.
 ///
-/// Refuses if the service has no such subscription, or if a registered release handles the type.
+/// Refuses if the service has no such subscription, if a registered release handles the type, or if
+/// the name looks like a pattern.
 pub async fn ignore(
     operator: &Operator,
     subscription: &str,
@@ -28,11 +29,12 @@ pub async fn ignore(
     dry_run: DryRun,
 ) -> Result<IgnoredType, OperatorError> {
     let mut tx = operator.db.begin().await?;
-    let (is_registered, is_handled, events): (bool, bool, i64) = sqlx::query_as(STATE)
-        .bind(subscription)
-        .bind(event_type)
-        .fetch_one(&mut *tx)
-        .await?;
+    let (is_registered, is_handled, is_known, events): (bool, bool, bool, i64) =
+        sqlx::query_as(STATE)
+            .bind(subscription)
+            .bind(event_type)
+            .fetch_one(&mut *tx)
+            .await?;
     if !is_registered {
         let reason = format!("this service has no subscription {subscription}");
         return Err(OperatorError::Refused(reason));
@@ -43,6 +45,12 @@ pub async fn ignore(
              only the new release has run for a minute. To skip single events, use outboxctl parked discard"
         )));
     }
+    // A type may be ignored before its first event, but such a name would only look as if it worked.
+    if !is_known && events == 0 && event_type.contains(|c: char| c == '*' || c.is_whitespace()) {
+        return Err(OperatorError::Refused(format!(
+            "no event has the type {event_type:?}. Name one type as outboxctl status shows it, without its version"
+        )));
+    }
     let ignored = IgnoredType {
         subscription: subscription.to_owned(),
         event_type: event_type.to_owned(),
@@ -51,7 +59,9 @@ pub async fn ignore(
     if dry_run == DryRun::No {
         let store = sqlx::query(IGNORE).bind(subscription).bind(event_type);
         store.execute(&mut *tx).await?;
-        action::record(operator, &mut tx, "ignore", events as usize, json!(ignored)).await?;
+        // `erase` takes a field `events` in these details for a list of stored messages.
+        let details = json!({"subscription": subscription, "event_type": event_type});
+        action::record(operator, &mut tx, "ignore", events as usize, details).await?;
     }
     tx.commit().await?;
     Ok(ignored)
@@ -63,6 +73,7 @@ SELECT EXISTS (SELECT FROM inbox_subscriptions WHERE consumer = $1),
            SELECT FROM inbox_subscriptions, unnest(handlers) AS handler
            WHERE consumer = $1 AND regexp_replace(handler, ' v\d+$', '') = $2
        ),
+       EXISTS (SELECT FROM inbox_event_types WHERE consumer = $1 AND event_type = $2),
        (SELECT count(*) FROM parked_events WHERE consumer = $1 AND event_type = $2)";
 
 const IGNORE: &str = "

@@ -17,10 +17,6 @@ use sqlx::{FromRow, PgPool};
 
 use super::handlers::Handlers;
 
-/// An operator fills a gap in an aggregate's sequences with an event whose type begins like this:
-/// see `InboxEventsMissing` in the runbook. No subscription should have to list such a type.
-const GAP_FILLER: &str = "SkippedSequence";
-
 /// What the database knows about one type and version of event in one subscription.
 #[derive(Debug, Clone, Copy, FromRow)]
 pub struct KnownType {
@@ -45,8 +41,15 @@ pub fn must_wait(handlers: &Handlers, event_type: &str, version: u32, known: Kno
     }
     match known.is_ignored {
         Some(is_ignored) => !is_ignored,
-        None => !handlers.ignores(event_type) && !event_type.starts_with(GAP_FILLER),
+        None => !handlers.ignores(event_type) && !is_gap_filler(event_type),
     }
+}
+
+/// An operator fills a gap in an aggregate's sequences with a type such as `SkippedSequence2`: see
+/// `InboxEventsMissing` in the runbook. No subscription should have to list such a type.
+fn is_gap_filler(event_type: &str) -> bool {
+    let sequence = event_type.strip_prefix("SkippedSequence");
+    sequence.is_some_and(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
 /// Remembers the types that the registered releases of these subscriptions handle. A handler also

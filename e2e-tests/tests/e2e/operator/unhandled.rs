@@ -90,6 +90,12 @@ async fn the_log_the_gauge_the_status_and_the_ui_name_a_waiting_type_until_it_is
 
     for (event_type, subscription, refusal) in [
         ("OrderCreated", "payment-service", "handles OrderCreated"),
+        ("*", "payment-service", "no event has the type"),
+        (
+            "OrderGiftWrapped v1",
+            "payment-service",
+            "without its version",
+        ),
         ("OrderGiftWrapped", "payments", "no subscription payments"),
     ] {
         let output = ctl

@@ -92,7 +92,7 @@ async fn the_code_skips_what_it_lists_but_no_other_type_and_no_unknown_version()
     ] {
         let messages = [
             of_type(Uuid::now_v7(), 1, "Listed"),
-            of_type(Uuid::now_v7(), 1, "Other"),
+            of_type(Uuid::now_v7(), 1, "SkippedSequenceReport"),
             version_2(),
             of_type(Uuid::now_v7(), 1, "SkippedSequence1"),
         ];
