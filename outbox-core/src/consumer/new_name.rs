@@ -48,14 +48,16 @@ const NAMES: &str = "
     UNION SELECT reader FROM stream_checkpoints WHERE stream = $1 AND reader <> ''
     ORDER BY 1";
 
-/// A projection changes only its own tables, so it can repeat no effect if those are empty.
+/// A projection changes only its own tables, so it can repeat no effect if those are empty. A table
+/// with row-level security never counts as empty, because its policy can hide every row from us.
 async fn is_empty_projection(db: &PgPool, subscription: &Subscription) -> sqlx::Result<bool> {
     for table in &subscription.projection_tables {
         // The cast quotes the name, and fails if there is no such table.
         let quote = sqlx::query_scalar("SELECT $1::text::regclass::text").bind(table);
         let table: String = quote.fetch_one(db).await?;
-        let has_rows = AssertSqlSafe(format!("SELECT EXISTS (SELECT FROM {table})"));
-        if sqlx::query_scalar(has_rows).fetch_one(db).await? {
+        let sql = format!("SELECT row_security_active($1::text) OR EXISTS (SELECT FROM {table})");
+        let may_have_rows = sqlx::query_scalar(AssertSqlSafe(sql)).bind(&table);
+        if may_have_rows.fetch_one(db).await? {
             return Ok(false);
         }
     }

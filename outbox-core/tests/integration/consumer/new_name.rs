@@ -2,6 +2,7 @@
 
 use outbox_core::{SetupError, Start, Subscription};
 use serde_json::json;
+use sqlx::PgPool;
 use test_support::await_rows;
 use test_support::things::{TestOutbox, ThingHappened, run};
 use uuid::Uuid;
@@ -53,6 +54,26 @@ async fn a_renamed_subscription_is_refused_whatever_its_start() {
         }
         run(&inbox.db, "DELETE FROM inbox_subscriptions").await;
     }
+}
+
+#[tokio::test]
+async fn a_renamed_projection_is_refused_although_a_policy_hides_its_rows() {
+    let outbox = TestOutbox::new().await;
+    let inbox = inbox_in_use(&outbox).await;
+    let role = format!("reader_{}", Uuid::now_v7().simple());
+    let hide = format!(
+        "CREATE ROLE {role}; GRANT ALL ON ALL TABLES IN SCHEMA public TO {role};
+         ALTER TABLE effects ENABLE ROW LEVEL SECURITY"
+    );
+    run(&inbox.db, &hide).await;
+    let options = (*inbox.db.connect_options()).clone();
+    let db = PgPool::connect_lazy_with(options.options([("role", role)]));
+    let inbox = Inbox { db, ..inbox };
+    await_rows(&inbox.db, "SELECT count(*) FROM effects", &["0"]).await;
+
+    let renamed = Subscription::new(outbox.name.clone(), "renamed").projecting_to(&["effects"]);
+    let error = start(&inbox, &[renamed]).await.unwrap_err();
+    assert!(error.to_string().contains("add .beside("), "{error}");
 }
 
 #[tokio::test]
