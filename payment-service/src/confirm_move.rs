@@ -27,14 +27,19 @@ pub struct Options {
     /// gateway.
     #[arg(long)]
     yes: bool,
+    /// You have confirmed this move before, and a restore has lost the confirmation. The command then
+    /// does not wait for the repair, because the new gateway has the lost charges.
+    #[arg(long)]
+    again: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
 enum MoveError {
     #[error(
-        "the database has lost changes that are not repaired yet, so nothing was changed. The new \
-         gateway would charge their orders again. Run the service with the old settings until \
-         `outboxctl incidents list` shows no open incident"
+        "the database has lost changes that are not repaired yet, so nothing was changed. Only the \
+         gateway that has their charges can repair them, and another would charge those orders again. If \
+         you had moved to this gateway before the loss, add --again. Otherwise run the service with the \
+         old settings until `outboxctl incidents list` shows no open incident"
     )]
     OpenIncident,
     #[error(transparent)]
@@ -93,7 +98,7 @@ async fn confirm(
     // After a restore, `begin` waits until the service has found out what the database has lost.
     let outbox = Outbox::new(database.pool(PgPoolOptions::new()));
     let mut tx = outbox.begin(&EventContext::new("confirm-move")).await?;
-    if has_open_loss(&mut tx).await? {
+    if !options.again && has_open_loss(&mut tx).await? {
         return Err(MoveError::OpenIncident);
     }
     if !options.yes {
@@ -111,7 +116,7 @@ async fn confirm(
     Ok(Outcome::Confirmed(unfinished))
 }
 
-/// Returns true if a restore or a failover has lost payments that only the old gateway can bring
+/// Returns true if a restore or a failover has lost payments that only their own gateway can bring
 /// back. The table belongs to outbox-core, which has no public function for this question.
 async fn has_open_loss(tx: &mut PgConnection) -> sqlx::Result<bool> {
     sqlx::query_scalar!(

@@ -54,7 +54,7 @@ use crate::refund::RefundHandler;
 use crate::settlement::{CheckPayment, Settlement};
 
 /// The name of the service, which is also the name of its durable consumer. Under a new name,
-/// the service would apply every event that the stream retains a second time. So if you rename the
+/// every event would take effect a second time, so the service refuses to start. If you rename the
 /// service, keep the old name in its `Subscription`.
 pub const SERVICE: &str = "payment-service";
 

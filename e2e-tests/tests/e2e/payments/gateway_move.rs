@@ -7,7 +7,7 @@ use test_support::outboxctl::{CtlOutput, capture};
 use test_support::processes::run_to_end;
 use test_support::requests::try_send;
 use test_support::rows::run;
-use test_support::{await_rows, eventually, http_client, private_folder};
+use test_support::{Postgres, await_rows, eventually, http_client, private_folder};
 use uuid::Uuid;
 
 use super::money::pair;
@@ -259,6 +259,36 @@ async fn a_copy_for_staging_can_move_to_the_sandbox_unless_a_loss_is_open() {
     assert!(confirmed.out.contains("is confirmed"), "{confirmed:?}");
     paid(&pair).await;
     assert_eq!(gateway.charges().len(), 1);
+}
+
+#[tokio::test]
+#[ignore = "long drill"]
+async fn a_move_that_a_restore_has_lost_is_confirmed_again_and_charges_nobody_twice() {
+    let old = MockGateway::start(|_| Reply::Done).await;
+    let new = MockGateway::start(|_| Reply::Done).await;
+    let pair = pair(&old).start().await;
+    let db = &pair.payments_db;
+    paid(&pair).await;
+    stop(&pair.payments[0]).await;
+    let postgres = Postgres::shared().await.unwrap();
+    let backup = postgres.save_database(&pair.payments_url).await.unwrap();
+    let moved = start(&pair, &[(URL, new.url())]).await;
+    await_readiness(&moved, 503, IS_OTHER_ACCOUNT).await;
+    assert_eq!(confirm_move(&pair, new.url(), &["--yes"]).await.code, 0);
+    paid(&pair).await;
+
+    postgres.restore_database(&backup).await.unwrap();
+    await_readiness(&moved, 503, IS_OTHER_ACCOUNT).await;
+    let is_open = "SELECT count(*) > 0 FROM data_loss_incidents WHERE resolved_at IS NULL";
+    await_rows(db, is_open, &["t"]).await;
+    let refused = confirm_move(&pair, new.url(), &["--yes"]).await;
+    assert!(refused.err.contains("add --again"), "{refused:?}");
+    let confirmed = confirm_move(&pair, new.url(), &["--again", "--yes"]).await;
+    assert!(confirmed.out.contains("is confirmed"), "{confirmed:?}");
+
+    await_rows(db, "SELECT status FROM payments", &["captured"; 2]).await;
+    await_rows(db, is_open, &["f"]).await;
+    assert_eq!((old.charges().len(), new.charges().len()), (1, 1));
 }
 
 /// Follows "Move to another gateway or account" in docs/gateway.md, but leaves an old instance running.
