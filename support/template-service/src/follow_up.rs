@@ -108,7 +108,7 @@ impl FollowUpHandler {
             timeout.parcel_id
         );
         let follow_up = query.fetch_one(&self.db).await?;
-        Ok(follow_up.is_some())
+        Ok(follow_up.is_some_and(|state| state != "not needed"))
     }
 }
 
