@@ -18,7 +18,8 @@ use crate::support::{Inbox, Running};
 
 #[tokio::test]
 async fn append_next_goes_on_after_the_versions_that_the_application_has_passed() {
-    for is_purged in [false, true] {
+    // 0.5.4's retention kept no counter, and the page has a statement for that case.
+    for (is_purged, has_counter) in [(false, true), (true, true), (true, false)] {
         let outbox = TestOutbox::new().await;
         let inbox = Inbox::subscribed_to(&outbox).await;
         let consumer = inbox.run(|_| ()).await;
@@ -33,6 +34,15 @@ async fn append_next_goes_on_after_the_versions_that_the_application_has_passed(
             let purged = admin::purge(&operator, Duration::ZERO, &stop, drop).await;
             assert_eq!(purged.unwrap(), 2);
         }
+        if !has_counter {
+            let accounts = format!(
+                "DELETE FROM outbox_sequences;
+                 CREATE TABLE accounts AS SELECT '{id}' AS id, 9 AS version, 'infinity'::timestamptz AS updated_at"
+            );
+            run(&outbox.db, &accounts).await;
+            let store = page_sql("INSERT INTO outbox_sequences").replace("'account'", "'thing'");
+            run(&outbox.db, &store).await;
+        }
         for _ in 0..2 {
             let mut tx = outbox.db.begin().await.unwrap();
             let event = ThingHappened(json!("apply"));
@@ -43,7 +53,7 @@ async fn append_next_goes_on_after_the_versions_that_the_application_has_passed(
         let parked = "SELECT aggregate_sequence FROM parked_events ORDER BY 1";
         await_rows(&inbox.db, parked, &["8", "9", "10", "11"]).await;
 
-        let fill = page_sql("Repair a row whose first event was not 1")
+        let fill = page_sql("SELECT outbox_append")
             .replace("'account', '42'", &format!("'thing', '{id}'"));
         run(&outbox.db, &fill).await;
         drain(&outbox.relay()).await;
@@ -52,11 +62,11 @@ async fn append_next_goes_on_after_the_versions_that_the_application_has_passed(
     }
 }
 
-/// The first block of SQL below this heading.
-fn page_sql(heading: &str) -> String {
+/// The page's block of SQL that begins with `start`.
+fn page_sql(start: &str) -> String {
     let page = std::fs::read_to_string(workspace().join("docs/existing-rows.md")).unwrap();
-    let (_, section) = page.split_once(&format!("# {heading}\n")).unwrap();
-    let (_, block) = section.split_once("```sql\n").unwrap();
+    let mut blocks = page.split("```sql\n");
+    let block = blocks.find(|block| block.starts_with(start)).unwrap();
     block.split_once("```").unwrap().0.to_owned()
 }
 
@@ -150,7 +160,7 @@ async fn the_backfill_gives_a_late_consumer_the_right_rows_although_they_change_
     .await;
 
     let in_flight = deposit(&outbox.db, 3).await;
-    let backfill = page_sql("Give each row a first event");
+    let backfill = page_sql("DO $$");
     tokio::join!(run(&outbox.db, &backfill), async {
         crate::support::await_blocked(&outbox, "the backfill has reached account 3").await;
         // The backfill holds no lock on the rows that it has passed, or on those still to come.
