@@ -1028,10 +1028,31 @@ CREATE TABLE outbox_retention_watermark (
     stream_sequence bigint      NOT NULL DEFAULT 0,
     -- Events that were published before this time may have expired from the stream. Without this
     -- column, they would look purged as soon as an administrator extends the stream's max_age.
-    expired_before  timestamptz NOT NULL DEFAULT '-infinity'
+    expired_before  timestamptz NOT NULL DEFAULT '-infinity',
+    -- No event that was appended after this time has been deleted. `stream_sequence` alone cannot show
+    -- that, because a backup may have counted it in a stream that has been replaced since.
+    appended_until  timestamptz
 );
 
 INSERT INTO outbox_retention_watermark DEFAULT VALUES;
+
+-- Keeps `appended_until` up to date, whichever program deletes the events.
+CREATE FUNCTION outbox_deliveries_date_watermark() RETURNS trigger
+LANGUAGE plpgsql SET search_path = public AS $$
+DECLARE
+    latest timestamptz;
+BEGIN
+    SELECT max(created_at) INTO latest FROM deleted
+    WHERE stream_sequence <= (SELECT stream_sequence FROM outbox_retention_watermark);
+    IF latest IS NOT NULL THEN
+        UPDATE outbox_retention_watermark SET appended_until = greatest(appended_until, latest);
+    END IF;
+    RETURN NULL;
+END
+$$;
+
+CREATE TRIGGER outbox_deliveries_date_watermark AFTER DELETE ON outbox_deliveries REFERENCING OLD TABLE AS deleted
+    FOR EACH STATEMENT EXECUTE FUNCTION outbox_deliveries_date_watermark();
 
 -- When a consumer first saw each database epoch.
 --

@@ -69,6 +69,12 @@ struct Unchecked {
     last: u64,
 }
 
+impl Unchecked {
+    fn messages(&self) -> RangeInclusive<u64> {
+        self.first.max(self.checkpoint + 1)..=self.last
+    }
+}
+
 impl OutboxCheck {
     /// Returns the check of `outbox`, whose relays claim events for the time `lease`.
     pub fn new(outbox: Outbox, stream: &OutboxStream, lease: Duration) -> Self {
@@ -101,13 +107,11 @@ impl OutboxCheck {
     async fn compare_first(&self, epoch: &Epoch<'_>) -> Result<(), ReconcileError> {
         let may_be_restored = self.checkpoints.span_epochs(epoch.name).await?;
         if let Some(unchecked) = self.find_unchecked().await? {
-            let after = self.last_accounted_for(&unchecked).await?;
             if may_be_restored {
-                self.report_expired(after as i64, unchecked.first as i64 - 1)
-                    .await?;
+                self.report_expired(&unchecked).await?;
             }
-            let range = unchecked.first.max(after + 1)..=unchecked.last;
-            self.backfill_range(range, epoch, None).await?;
+            self.backfill_range(unchecked.messages(), epoch, None)
+                .await?;
             if unchecked.last > unchecked.checkpoint {
                 self.checkpoints.record(unchecked.last, epoch.name).await?;
             }
@@ -131,13 +135,10 @@ impl OutboxCheck {
             return Ok(());
         };
         if first.is_scanning {
-            let after = self.last_accounted_for(&unchecked).await?;
-            let range = unchecked.first.max(after + 1)..=unchecked.last;
-            self.backfill_range(range, epoch, Some(first.compared_at))
+            self.backfill_range(unchecked.messages(), epoch, Some(first.compared_at))
                 .await?;
         }
-        let first_new = unchecked.first.max(unchecked.checkpoint + 1);
-        self.report_foreign_events(first_new, unchecked.last, epoch.name)
+        self.report_foreign_events(unchecked.messages(), epoch.name)
             .await?;
         self.checkpoints.record(unchecked.last, epoch.name).await
     }
@@ -153,13 +154,6 @@ impl OutboxCheck {
             Err(ReconcileError::Broker(BrokerError::NoStream(_))) => Ok(None),
             Err(error) => Err(error),
         }
-    }
-
-    /// Returns the last message whose event cannot be lost, because it is before the checkpoint or
-    /// because retention has deleted the event on purpose.
-    async fn last_accounted_for(&self, unchecked: &Unchecked) -> sqlx::Result<u64> {
-        let deleted = retention_watermark(&self.outbox.db).await?;
-        Ok(unchecked.checkpoint.max(deleted as u64))
     }
 
     /// Backfills the missing events of these messages. After the first comparison, only the events
@@ -190,8 +184,7 @@ impl OutboxCheck {
     /// has appended.
     async fn report_foreign_events(
         &self,
-        first: u64,
-        last: u64,
+        range: RangeInclusive<u64>,
         database_epoch: &str,
     ) -> Result<(), ReconcileError> {
         let Checkpoints {
@@ -199,8 +192,8 @@ impl OutboxCheck {
         } = &self.checkpoints;
         sleep(MARK_DELAY).await;
         let unmarked = sqlx::query_scalar(UNMARKED)
-            .bind(first as i64)
-            .bind(last as i64)
+            .bind(*range.start() as i64)
+            .bind(*range.end() as i64)
             .fetch_all(db);
         let unmarked: Vec<i64> = with_db_timeout(unmarked).await?;
         let mut chunks = scan(broker, stream, unmarked.into_iter().map(i64::unsigned_abs));
@@ -243,12 +236,14 @@ impl OutboxCheck {
     /// Opens an incident if the restored outbox ends before the stream begins. For example, if the
     /// backup ends at message 100 and the stream now begins at 151, nothing can bring back the events
     /// of the 50 messages in between.
-    async fn report_expired(&self, verified: i64, last_removed: i64) -> sqlx::Result<()> {
+    async fn report_expired(&self, unchecked: &Unchecked) -> sqlx::Result<()> {
         let Checkpoints { db, stream, .. } = &self.checkpoints;
+        let last_removed = unchecked.first as i64 - 1;
         let known = last_published(db, last_removed)
             .await?
             .map_or(0, |(sequence, _)| sequence)
-            .max(verified);
+            .max(unchecked.checkpoint as i64)
+            .max(retention_watermark(db).await?);
         if known >= last_removed {
             return Ok(());
         }
@@ -385,6 +380,15 @@ const FOREIGN: &str = "
 ///
 /// A backfilled event counts as published when it was appended. With the time of the backfill, the
 /// event would look purged when the stream lets its older message expire.
+///
+/// An event that retention has deleted stays out too. The watermark's stream sequence is not enough
+/// to recognise such an event:
+///
+/// 1. Retention has deleted the events up to message 1,000, and a backup records that.
+/// 2. The broker loses its disk. The relay refills the stream, and a new order becomes message 51.
+/// 3. An operator restores the backup. The order is below the watermark, so it would stay lost.
+///
+/// So the event must also be no newer than the newest event that retention has deleted.
 const BACKFILL: &str = "
     WITH missing AS (
         SELECT DISTINCT ON (event_id) *
@@ -392,8 +396,11 @@ const BACKFILL: &str = "
                     $9::timestamptz[], $10::bigint[])
             AS message (event_id, type, key, sequence, event_type, version, payload, headers, time, stream_sequence)
         WHERE NOT EXISTS (SELECT FROM outbox_events event WHERE event.event_id = message.event_id)
-          -- Retention may have deleted the event since the scan began.
-          AND stream_sequence > (SELECT stream_sequence FROM outbox_retention_watermark)
+          AND NOT EXISTS (
+              SELECT FROM outbox_retention_watermark deleted
+              WHERE message.stream_sequence <= deleted.stream_sequence
+                AND (message.time > deleted.appended_until) IS NOT TRUE
+          )
     ), events AS (
         INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence,
                                    event_type, event_version, payload, headers, created_at)

@@ -87,7 +87,7 @@ impl StreamCheck {
         if deleted > end {
             // The stream has lost messages whose events retention had deleted, and new events will
             // reuse their sequences. If the watermark stayed at 100 while the stream ends at 90,
-            // the outbox check would skip the new messages 91 to 100 after a restore.
+            // the events of the new messages 91 to 100 would seem to be deleted too.
             let lower =
                 sqlx::query("UPDATE outbox_retention_watermark SET stream_sequence = $1").bind(end);
             with_db_timeout(lower.execute(db)).await?;

@@ -1,6 +1,9 @@
 //! Both databases and the broker are restored, each to a different time.
 
+use outbox_core::config::RetentionConfig;
+use outbox_core::internal::Retention;
 use test_support::await_rows;
+use test_support::rows::run;
 
 use super::{Drill, Services, await_reported, restore, save};
 
@@ -56,6 +59,45 @@ async fn databases_and_then_the_broker_are_restored_one_after_the_other() {
     orders.extend(drill.place(5).await);
     drill.pair.nats.restore_store(&store).await.unwrap();
     drill.assert_recovered(&orders).await;
+}
+
+/// The backup remembers how far retention had come in the old stream, which is beyond the end of
+/// the new one.
+#[tokio::test]
+#[ignore = "long drill"]
+async fn orders_come_back_although_the_backup_is_older_than_the_refilled_stream() {
+    let drill = Drill::start().await;
+    let db = &drill.pair.orders_db;
+    drill.place_paid(10).await;
+    drill.await_all_published().await;
+    run(
+        db,
+        "UPDATE outbox_deliveries SET published_at = now() - interval '1 year'",
+    )
+    .await;
+    let retention = Retention::new(db.clone(), &RetentionConfig::default());
+    retention.run_once().await.unwrap();
+    await_rows(
+        db,
+        "SELECT stream_sequence FROM outbox_retention_watermark",
+        &["20"],
+    )
+    .await;
+    drill.place_paid(1).await;
+    drill.await_all_published().await;
+    let backup = save(&drill.pair.orders_url).await;
+
+    drill.pair.nats.empty_store().await.unwrap();
+    let lost = drill.place_paid(3).await;
+    drill.await_all_published().await;
+    drill.run_restore(Services::Stopped, restore(&backup)).await;
+
+    for order in lost {
+        let status = format!("SELECT status FROM orders WHERE id = '{order}'");
+        await_rows(db, &status, &["paid"]).await;
+    }
+    let unresolved = "SELECT event_id FROM recovered_events WHERE resolved_at IS NULL";
+    await_rows(db, unresolved, &[]).await;
 }
 
 /// No copy of `PaymentCaptured` is left, and the gateway shows only a refunded charge. So

@@ -1,7 +1,8 @@
 //! An outbox that is restored from a backup older than its stream.
 
+use outbox_core::config::RetentionConfig;
 use outbox_core::db::DbErrorClass;
-use outbox_core::internal::{Check, OutboxCheck, read_database_epoch};
+use outbox_core::internal::{Check, OutboxCheck, Retention, read_database_epoch};
 use outbox_core::testing::TestInbox;
 use outbox_core::{
     Error, Handler, HandlerError, Handlers, Outcome, Received, Transaction, admin, append,
@@ -315,6 +316,66 @@ async fn a_lost_event_of_a_new_stream_is_not_taken_for_a_removed_one() {
     begin_new_epoch(&outbox).await;
     reconcile(&outbox).await;
     assert_eq!(unresolved(&outbox).await, 1);
+}
+
+/// Lets retention delete every published event.
+async fn delete_published(outbox: &TestOutbox) {
+    let age = "UPDATE outbox_deliveries SET published_at = published_at - interval '1 year'";
+    run(&outbox.db, age).await;
+    let retention = Retention::new(outbox.db.clone(), &RetentionConfig::default());
+    assert!(retention.run_once().await.unwrap() > 0);
+}
+
+#[tokio::test]
+async fn a_watermark_from_a_replaced_stream_hides_no_lost_event() {
+    // The new stream ends below the backup's watermark, and then beyond it.
+    for lost in [3, 8] {
+        let outbox = TestOutbox::new().await;
+        outbox.insert(Uuid::now_v7(), 1..=5, "ThingHappened").await;
+        drain(&outbox.relay()).await;
+        reconcile(&outbox).await;
+        delete_published(&outbox).await;
+        run(
+            &outbox.db,
+            "CREATE TABLE backup AS TABLE outbox_retention_watermark",
+        )
+        .await;
+
+        let name = &outbox.name.name;
+        outbox.jetstream.delete_stream(name).await.unwrap();
+        outbox.stream().ensure().await.unwrap();
+        outbox.relay().verify().await;
+        outbox
+            .insert(Uuid::now_v7(), 1..=lost, "ThingHappened")
+            .await;
+        drain(&outbox.relay()).await;
+        let restore = "TRUNCATE outbox_retention_watermark; INSERT INTO outbox_retention_watermark TABLE backup";
+        run(&outbox.db, restore).await;
+        lose_everything(&outbox).await;
+
+        outbox.relay().verify().await;
+        reconcile(&outbox).await;
+        assert_eq!(unresolved(&outbox).await, lost);
+    }
+}
+
+#[tokio::test]
+async fn only_the_lost_event_is_backfilled_from_a_stream_that_has_deleted_ones_too() {
+    let outbox = TestOutbox::new().await;
+    reconcile(&outbox).await;
+    for _ in 0..2 {
+        outbox.insert(Uuid::now_v7(), 1..=3, "ThingHappened").await;
+        drain(&outbox.relay()).await;
+        delete_published(&outbox).await;
+    }
+    let lost = outbox.append(Uuid::now_v7(), 1).await;
+    drain(&outbox.relay()).await;
+    lose_everything(&outbox).await;
+
+    reconcile(&outbox).await;
+
+    let recovered = "SELECT event_id FROM recovered_events";
+    test_support::await_rows(&outbox.db, recovered, &[&lost.to_string()]).await;
 }
 
 #[tokio::test]
