@@ -837,13 +837,32 @@ BEGIN
 END
 $$;
 
+-- Returns the database's *lineage*, a value that a restart keeps and that a restore or a failover
+-- changes. A promoted standby and a recovery from the WAL archive begin a new timeline, and a dump goes
+-- into new files, often on another server. Only a copy of the server's files keeps the lineage.
+--
+-- Returns NULL if the server hides these facts, so that every restart counts as a possible restore.
+CREATE FUNCTION database_lineage() RETURNS text LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN (
+        -- The name of a WAL file begins with the timeline. pg_control_checkpoint() has the timeline too,
+        -- but keeps the old one for minutes after a promotion.
+        SELECT format('%s %s %s %s', system_identifier, left(pg_walfile_name(pg_current_wal_lsn()), 8),
+                      oid, pg_relation_filenode('outbox_reconciled_epoch'))
+        FROM pg_control_system(), pg_database WHERE datname = current_database()
+    );
+EXCEPTION WHEN insufficient_privilege OR feature_not_supported OR object_not_in_prerequisite_state THEN
+    RETURN NULL;
+END
+$$;
+
 -- The state of the write barrier, in one row on which all processes agree. A new database epoch
 -- closes the barrier, which means that only new aggregates may be written until `epoch` has caught
 -- up with database_epoch():
 --
 --     closed --- the outbox is compared ---> compared --- each repair was tried ---> open
 --        |       with its stream                                                      ^
---        +-------------------- the broker stays away for 30 seconds ------------------+
+--        +------ after a plain restart, the broker stays away for 30 seconds ---------+
 CREATE TABLE outbox_reconciled_epoch (
     only_row               boolean     PRIMARY KEY DEFAULT true CHECK (only_row),
     -- The epoch in which the barrier is open. In a new database the column is NULL, which lets all
@@ -863,7 +882,10 @@ CREATE TABLE outbox_reconciled_epoch (
     loss_blocks_all_writes boolean     NOT NULL DEFAULT false,
     -- True if the service has repairers. A separate relay has none, so after a loss it must leave
     -- the last step to the service.
-    has_repairers          boolean     NOT NULL DEFAULT false
+    has_repairers          boolean     NOT NULL DEFAULT false,
+    -- The database_lineage() in which the barrier was last open. If it is still the same in a new epoch,
+    -- the server has only restarted.
+    lineage                text
 );
 
 INSERT INTO outbox_reconciled_epoch DEFAULT VALUES;

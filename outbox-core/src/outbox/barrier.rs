@@ -8,7 +8,7 @@
 //! 3. The order changes again, and gets another event 3. Consumers now have two histories of one
 //!    order.
 //!
-//! Nothing tells a restore from a restart, but both change the database's *epoch*. In a new epoch,
+//! A restore can look just like a restart, but both change the database's *epoch*. In a new epoch,
 //! the SQL function `outbox_check_write` lets only new aggregates be written, until the reconciler
 //! opens the barrier: see `recovery::epoch`. The function shares the round trip of `BEGIN`, and
 //! works with any pool.

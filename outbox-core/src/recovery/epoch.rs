@@ -4,11 +4,18 @@
 //! ```text
 //! new epoch ---> compared with the stream ---> each repair was tried ---> barrier open
 //!     |                                                                       ^
-//!     +------------------ the broker stays away for 30 s ---------------------+
+//!     +------- after a plain restart, the broker stays away for 30 s ---------+
 //! ```
 //!
 //! Until the barrier opens, only new aggregates may be written. If it opened before the repairs, a
 //! client could ask to cancel a lost order, get 404, and find the order paid a moment later.
+//!
+//! After a restore or a failover, which change the database's *lineage*, the barrier waits for the
+//! broker however long that takes. Otherwise:
+//!
+//! 1. A restore loses `OrderPaid`, which was event 2 of order 42, and the broker is down.
+//! 2. The barrier opens. The customer cancels, and `OrderCancelled` becomes another event 2.
+//! 3. payment-service refuses that event as a conflict, so the customer gets no refund.
 //!
 //! The state is the one row of `outbox_reconciled_epoch`, so all instances and relays agree on it,
 //! and a process that starts later does not suspect a restore again. Each statement names the epoch
@@ -23,9 +30,9 @@ use sqlx::{FromRow, PgPool, Postgres};
 use super::repair::LossScope;
 use crate::db::{Timestamp, interval, with_db_timeout};
 
-/// How long writes wait for a broker that does not respond. Taking writes without the broker is what
-/// an outbox is for, and most new epochs are restarts that have lost nothing. But the wait must
-/// outlast the election of a broker's leader, which often comes with the same fault as a failover.
+/// How long writes wait for a broker that does not respond, if the database seems to have only
+/// restarted. Taking writes without the broker is what an outbox is for. But a restored snapshot of
+/// the disk looks like a restart too, so the wait outlasts the election of a broker's leader.
 const BROKER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One database epoch.
@@ -74,7 +81,20 @@ impl Epoch<'_> {
         self.execute(query).await.map(drop)
     }
 
-    /// Opens the barrier if the comparison has waited long enough for the broker.
+    /// Records the lineage if the barrier is open, so that the next epoch can be compared with it.
+    /// Call this in each pass, because `VACUUM FULL` changes the lineage within an epoch.
+    pub async fn record_lineage(&self) -> sqlx::Result<()> {
+        self.execute(self.query(RECORD_LINEAGE)).await.map(drop)
+    }
+
+    /// Returns true if the barrier is closed, and will not open without the broker.
+    pub async fn must_wait_for_broker(&self) -> sqlx::Result<bool> {
+        let query = sqlx::query_scalar(MUST_WAIT_FOR_BROKER).bind(self.name);
+        with_db_timeout(query.fetch_one(self.db)).await
+    }
+
+    /// Opens the barrier if the database has only restarted, and the comparison has waited long
+    /// enough for the broker.
     pub async fn open_if_broker_stays_away(&self) -> sqlx::Result<()> {
         let query = self
             .query(OPEN_WITHOUT_BROKER)
@@ -143,8 +163,29 @@ const OPEN_AFTER_REPAIRS: &str = "
     WHERE database_epoch() = $1 AND epoch IS DISTINCT FROM $1
       AND ($2 OR NOT has_repairers OR NOT EXISTS (SELECT FROM recovered_events WHERE resolved_at IS NULL))";
 
-/// A database that has never been compared is new, so it does not wait for the broker at all.
-const OPEN_WITHOUT_BROKER: &str = "
-    UPDATE outbox_reconciled_epoch SET epoch = $1
+const RECORD_LINEAGE: &str = "
+    UPDATE outbox_reconciled_epoch SET lineage = database_lineage()
+    WHERE database_epoch() = $1 AND epoch = $1 AND lineage IS DISTINCT FROM database_lineage()";
+
+/// True if the database is new, or has only restarted since the barrier was last open.
+macro_rules! has_lost_nothing {
+    () => {
+        "coalesce(lineage = database_lineage(), lineage IS NULL AND compared_epoch IS NULL)"
+    };
+}
+
+const MUST_WAIT_FOR_BROKER: &str = concat!(
+    "SELECT EXISTS (SELECT FROM outbox_reconciled_epoch WHERE epoch <> $1 AND NOT ",
+    has_lost_nothing!(),
+    ")"
+);
+
+/// A database that has never been compared has never reached the broker, so it does not wait at all.
+const OPEN_WITHOUT_BROKER: &str = concat!(
+    "
+    UPDATE outbox_reconciled_epoch SET epoch = $1, lineage = database_lineage()
     WHERE database_epoch() = $1 AND epoch IS DISTINCT FROM $1 AND compared_epoch IS DISTINCT FROM $1
-      AND (compared_epoch IS NULL OR (waiting_epoch = $1 AND waiting_since < now() - $2))";
+      AND (compared_epoch IS NULL OR (waiting_epoch = $1 AND waiting_since < now() - $2))
+      AND ",
+    has_lost_nothing!()
+);

@@ -33,8 +33,11 @@ use crate::nats::stream::OutboxStream;
 use crate::outbox::Outbox;
 use crate::recovery::incidents::{self, IncidentKind, LostRange};
 
-/// Health component that fails while lost changes are unresolved.
+/// Health component that fails while lost changes are unresolved, or cannot be looked for.
 const OUTBOX: &str = "outbox";
+
+const WAITING_FOR_BROKER: &str = "the database may have been restored or have failed over, so changes \
+                                  wait until the outbox is compared with its stream: check the broker";
 
 /// After a possible restore, the check looks for lost events for at least this long, because a
 /// network can deliver a message long after the lease of its relay has expired.
@@ -304,6 +307,11 @@ impl OutboxCheck {
         let repaired = self.repairers.run_once(&self.spec).await?;
         if is_compared {
             epoch.open_after_repairs(!self.repairers.is_empty()).await?;
+        }
+        epoch.record_lineage().await?;
+        if !is_compared && epoch.must_wait_for_broker().await? {
+            health.fail(OUTBOX, WAITING_FOR_BROKER);
+            return Ok(());
         }
 
         let events: i64 =

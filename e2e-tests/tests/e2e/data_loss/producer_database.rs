@@ -95,6 +95,46 @@ async fn a_cancellation_waits_for_a_paused_broker_after_a_restore_and_new_orders
     drill.assert_recovered(&orders).await;
 }
 
+#[tokio::test]
+#[ignore = "long drill"]
+async fn a_cancellation_after_a_restore_waits_out_a_long_outage_of_the_broker_and_is_refunded() {
+    let drill = Drill::start().await;
+    let db = &drill.pair.orders_db;
+    await_rows(
+        db,
+        "SELECT compared_epoch IS NULL FROM outbox_reconciled_epoch",
+        &["f"],
+    )
+    .await;
+    drill.stop_payment_service().await;
+    let mut orders = drill.place_published_only(1).await;
+    let order = *orders.first().expect("an order");
+    let backup = save(&drill.pair.orders_url).await;
+    drill.start_payment_service().await;
+    drill.await_statuses(&orders, "paid").await;
+    drill.await_all_published().await;
+
+    drill.pair.nats.stop().await.unwrap();
+    drill.run_restore(Services::Stopped, restore(&backup)).await;
+    let is_waiting = "SELECT waiting_epoch = database_epoch() FROM outbox_reconciled_epoch";
+    await_rows(db, is_waiting, &["t"]).await;
+    run(
+        db,
+        "UPDATE outbox_reconciled_epoch SET waiting_since = now() - interval '1 day'",
+    )
+    .await;
+    // Each refusal takes three seconds, in which the reconciler makes at least one pass.
+    for _ in 0..2 {
+        assert!(!try_cancel(&drill, order).await);
+        orders.extend(drill.place(1).await);
+    }
+    drill.pair.nats.restart().await.unwrap();
+
+    cancel_with_retries(&drill, order).await;
+    drill.pair.await_status(order, "refunded").await;
+    drill.assert_recovered(&orders).await;
+}
+
 /// The repair of so many orders takes seconds, and comes to the newest order last.
 #[tokio::test]
 #[ignore = "long drill"]

@@ -1,10 +1,13 @@
 //! What may be written in a new database epoch, and when everything may be written again.
 
 use outbox_core::db::DbErrorClass;
+use outbox_core::internal::{Check, OutboxCheck, read_database_epoch};
+use outbox_core::telemetry::Health;
 use outbox_core::{Error, Outbox, Runtime, RuntimeConfig, WriteRefusal};
 use serde_json::json;
-use test_support::things::{TestOutbox, ThingHappened, context, run};
-use test_support::{Nats, await_rows};
+use sqlx::PgPool;
+use test_support::things::{TestOutbox, ThingHappened, WAIT_TIMEOUT, context, run};
+use test_support::{Nats, Postgres, await_rows, eventually};
 
 use super::restore::{await_open_barrier, begin_new_epoch, reconcile};
 use crate::support::Running;
@@ -53,6 +56,79 @@ async fn without_the_broker_only_new_aggregates_are_written_for_30_seconds() {
     let other_process = Outbox::new(fixture.db.clone());
     other_process.begin(&context()).await.unwrap();
     running.stop().await;
+}
+
+/// Runs the passes of a process without a broker, before and after the 30 seconds. Returns whether
+/// the barrier is open then, and what the health says.
+async fn wait_without_broker(fixture: &TestOutbox, db: &PgPool) -> (bool, String) {
+    let health = Health::default();
+    let outbox = Outbox::new(db.clone()).with_telemetry(health.clone(), Default::default());
+    let mut check = OutboxCheck::new(outbox, &fixture.stream(), WAIT_TIMEOUT);
+    let epoch = eventually(WAIT_TIMEOUT, "the database responds", async || {
+        read_database_epoch(db).await
+    })
+    .await;
+    check.run_without_broker(&epoch).await.unwrap();
+    run(
+        db,
+        "UPDATE outbox_reconciled_epoch SET waiting_since = now() - interval '1 day'",
+    )
+    .await;
+    check.run_without_broker(&epoch).await.unwrap();
+    let is_open =
+        sqlx::query_scalar("SELECT epoch = database_epoch() FROM outbox_reconciled_epoch");
+    let is_open = is_open.fetch_one(db).await.unwrap();
+    (is_open, health.reasons().into_values().collect())
+}
+
+/// Checks that only new aggregates can be written in `db`, until the outbox is compared.
+async fn assert_changes_wait_for_the_comparison(mut fixture: TestOutbox, db: PgPool) {
+    let (is_open, reasons) = wait_without_broker(&fixture, &db).await;
+    assert!(!is_open);
+    assert!(reasons.contains("may have been restored"), "{reasons}");
+    append_as_new(&Outbox::new(db.clone()), "new", 1)
+        .await
+        .unwrap();
+
+    fixture.db = db;
+    reconcile(&fixture).await;
+    await_open_barrier(&fixture).await;
+}
+
+#[tokio::test]
+async fn after_a_restore_changes_wait_for_the_broker_however_long_it_takes() {
+    let postgres = Postgres::shared().await.unwrap();
+    let fixture = TestOutbox::new().await;
+    reconcile(&fixture).await;
+    let url = postgres.url(fixture.db.connect_options().get_database().unwrap());
+    fixture.db.close().await;
+    let backup = postgres.save_database(&url).await.unwrap();
+    postgres.restore_database(&backup).await.unwrap();
+
+    let restored = PgPool::connect(&url).await.unwrap();
+    assert_changes_wait_for_the_comparison(fixture, restored).await;
+}
+
+#[tokio::test]
+#[ignore = "needs a local PostgreSQL binary"]
+async fn a_restart_opens_the_barrier_without_the_broker_and_a_failover_does_not() {
+    let primary = Postgres::start_program().await.unwrap();
+    let fixture = TestOutbox::at(&primary, Nats::shared().await.unwrap()).await;
+    reconcile(&fixture).await;
+    // This gives the tables new files, as a restored dump does.
+    run(&fixture.db, "VACUUM FULL outbox_reconciled_epoch").await;
+    reconcile(&fixture).await;
+    primary.kill().await.unwrap();
+    primary.restart().await.unwrap();
+    let after_restart = wait_without_broker(&fixture, &fixture.db).await;
+    assert_eq!(after_restart, (true, String::new()));
+
+    let standby = primary.start_standby().await.unwrap();
+    primary.kill().await.unwrap();
+    standby.promote().await.unwrap();
+    let url = standby.url(fixture.db.connect_options().get_database().unwrap());
+    let promoted = PgPool::connect(&url).await.unwrap();
+    assert_changes_wait_for_the_comparison(fixture, promoted).await;
 }
 
 #[tokio::test]
