@@ -229,6 +229,24 @@ BEGIN
 END
 $$;
 
+-- Returns the text that the relay publishes for this payload, or NULL if that text has more than 8 MiB.
+-- A relay holds a payload in memory several times over, so a much larger one would get it killed at
+-- every start. Rust has the same limit.
+CREATE FUNCTION outbox_payload_text(payload jsonb) RETURNS text LANGUAGE plpgsql IMMUTABLE STRICT AS $$
+DECLARE
+    max_bytes CONSTANT int := 8 * 1024 * 1024;
+    printed   text;
+BEGIN
+    -- Printing a huge value takes seconds, so first look at its size as stored, and then uncompressed.
+    -- The binary form is less than five times as long as the text.
+    IF pg_column_size(payload) > 5 * max_bytes OR pg_column_size(payload #> '{}') > 5 * max_bytes THEN
+        RETURN NULL;
+    END IF;
+    printed := payload::text;
+    RETURN CASE WHEN octet_length(printed) <= max_bytes THEN printed END;
+END
+$$;
+
 -- Appends one event from SQL: from psql, a trigger, or a program in any language. Call it in the
 -- transaction of the change. It returns the event's id.
 --
@@ -266,6 +284,10 @@ BEGIN
     END IF;
     IF (length(event_type) BETWEEN 1 AND 255 AND event_type !~ '[^!-~]|[*>]') IS NOT TRUE THEN
         RAISE invalid_parameter_value USING MESSAGE = 'event type must be 1 to 255 visible ASCII characters without * and >';
+    END IF;
+    IF payload IS NOT NULL AND outbox_payload_text(payload) IS NULL THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'the payload is larger than the limit of 8 MiB',
+            HINT = 'Store the data elsewhere, and put a reference to it into the event.';
     END IF;
     IF headers IS DISTINCT FROM '{}' THEN
         headers := outbox_checked_headers(headers);
@@ -429,14 +451,17 @@ BEGIN
     )
     -- The casts let an administrator widen a column, which would otherwise break the result type.
     SELECT stats.*, event.event_id, aggregate_type::text, aggregate_id::text, aggregate_sequence,
-           event_type::text, event_version::int, payload::text, headers,
+           event_type::text, event_version::int,
+           -- An event that is too large comes with an empty payload, and the relay marks it as failed.
+           -- It has no headers either, so that no relay can mistake it for an event to publish.
+           coalesce(payload_text, ''), CASE WHEN payload_text IS NOT NULL THEN headers END,
            to_char(created_at AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') AS time,
            attempts::int, retries::int, republished::int
     FROM stats
     LEFT JOIN claimed ON true
     -- LIMIT keeps this a lookup by key, and not a join that reads the whole index.
     LEFT JOIN LATERAL (
-        SELECT * FROM outbox_events WHERE event_id = claimed.event_id LIMIT 1
+        SELECT *, outbox_payload_text(payload) AS payload_text FROM outbox_events WHERE event_id = claimed.event_id LIMIT 1
     ) event ON true
     ORDER BY event.aggregate_type, event.aggregate_id, event.aggregate_sequence;
 END

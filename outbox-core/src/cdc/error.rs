@@ -104,6 +104,15 @@ fn advice(error: &PgWireError) -> &'static str {
             "; this build has no TLS for REPLICATION_URL: build with the feature wal-tls, or set sslmode=disable",
         ),
         (
+            "auth method code: 5",
+            "; the server asks for an MD5 password, which CDC cannot send: set the password of \
+             REPLICATION_URL's role again, with password_encryption = 'scram-sha-256'",
+        ),
+        (
+            "message too large",
+            "; polling marks an event of more than 8 MiB as failed, and the reader starts again",
+        ),
+        (
             "SQLSTATE 57014",
             "; a transaction that began before the reader is still open",
         ),

@@ -26,6 +26,7 @@ use super::error::WalError;
 use super::event::WalEvent;
 use super::slot::{APPLICATION, Outbox, Slot, create_slot, find_outbox, is_standby};
 use crate::db::{with_db_timeout, with_timeout};
+use crate::outbox::json::MAX_PAYLOAD_BYTES;
 
 /// PostgreSQL creates a slot only after all older transactions have ended, and keeps WAL for it
 /// meanwhile. So if a long transaction is open, we give up after this time and try again later.
@@ -38,8 +39,9 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The maximum size of a message from PostgreSQL. No broker would accept a larger event anyway.
-const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
+/// The maximum size of a message from PostgreSQL, with room for an event's other columns. At a larger
+/// one, the reader ends without having read it, and polling marks the event as failed.
+const MAX_MESSAGE_BYTES: usize = MAX_PAYLOAD_BYTES + 128 * 1024;
 
 const MAX_BATCH_BYTES: usize = 16 * 1024 * 1024;
 

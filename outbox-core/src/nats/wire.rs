@@ -43,6 +43,9 @@ pub enum WireError {
         "extension {0:?}: an event can have up to 16 extensions of up to 1,000 bytes each, and a name must consist of a-z and 0-9 and must not be reserved"
     )]
     Extension(String),
+    /// The stored payload has more than 8 MiB, so the relay has not read it.
+    #[error("the payload is larger than the limit of 8 MiB")]
+    TooLarge,
     /// The payload is not the JSON that the consumer expects of this type and version.
     #[error("payload is not a valid {event_type}: {source}")]
     Payload {

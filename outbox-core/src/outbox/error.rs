@@ -37,6 +37,10 @@ pub enum Error {
     /// The event cannot be written as JSON.
     #[error("the event cannot be serialised")]
     Serialize(#[from] serde_json::Error),
+    /// The event or the timeout has more than 8 MiB as JSON. Store the data elsewhere, and put a
+    /// reference to it into the event.
+    #[error("the event is larger than the limit of 8 MiB")]
+    TooLarge,
     /// Several consumed events share the transaction, and you have not said which one is the cause.
     #[error("a batch handler must call Transaction::with_context before it appends")]
     NoContext,

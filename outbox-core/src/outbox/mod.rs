@@ -10,6 +10,7 @@ pub(crate) mod admission;
 pub(crate) mod barrier;
 pub(crate) mod derived;
 mod error;
+pub(crate) mod json;
 pub(crate) mod states;
 
 use std::collections::HashSet;
@@ -322,6 +323,8 @@ impl Transaction {
     ///
     /// The event stays in memory until the commit, so a rollback to a savepoint does not remove the
     /// event.
+    ///
+    /// Fails with [`Error::TooLarge`] if the event has more than 8 MiB as JSON.
     pub fn append<E: DomainEvent + Serialize>(
         &mut self,
         key: impl ToString,
@@ -600,8 +603,8 @@ impl NewEvent {
             sequence,
             event_type: E::TYPE,
             version: E::VERSION,
-            payload: serde_json::to_string(event)?,
-            headers: serde_json::to_string(context)?,
+            payload: json::to_json(event)?,
+            headers: json::to_json(context)?,
         })
     }
 }

@@ -26,7 +26,7 @@ pub struct OutboxRow {
     pub event_type: String,
     /// The version of the payload's shape.
     pub version: i32,
-    /// The payload, as JSON text.
+    /// The payload, as JSON text; empty if the claim has left it out because it is too large.
     pub payload: String,
     /// The context from the column `headers`; `None` if that column is not an object of strings.
     pub context: Option<EventContext>,
@@ -36,9 +36,16 @@ pub struct OutboxRow {
 }
 
 impl OutboxRow {
+    pub(crate) fn is_too_large(&self) -> bool {
+        self.payload.is_empty()
+    }
+
     /// Builds the message that the relay publishes for this event. Fails if the row holds a value
     /// that cannot be sent, and then a retry does not help.
     pub fn to_message(&self, stream: &StreamSpec) -> Result<WireMessage, WireError> {
+        if self.is_too_large() {
+            return Err(WireError::TooLarge);
+        }
         let mut context = self
             .context
             .clone()

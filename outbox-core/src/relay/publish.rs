@@ -104,7 +104,9 @@ impl Publisher {
         may_begin: impl Fn() -> bool,
     ) -> AggregateAcks<'a> {
         while let Some(claimed) = progress.events.get(progress.acks.len())
-            && may_begin()
+            // An event that is too large fails without being sent. It makes its claim slow, so if it
+            // needed time left on the lease, it could be released and claimed again for ever.
+            && (claimed.event.is_too_large() || may_begin())
         {
             match self.publish(claimed).await {
                 Ok(ack) if self.gate.accepts_ack(&ack, high_watermark) => progress.acks.push(ack),

@@ -7,6 +7,7 @@ mod cloudevents;
 mod cluster;
 mod consumer;
 mod existing_rows;
+mod large_events;
 mod large_tables;
 mod migrations;
 mod outbox;
