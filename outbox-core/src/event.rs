@@ -150,7 +150,9 @@ impl EventContext {
     /// Use a seed where different handlers can make the same change. For example, both the handler
     /// of `OrderCreated` and the handler of a timeout can capture a payment, so both use the
     /// payment's id as the seed. After a restore, whichever handler runs first then repeats the
-    /// published event under its former id.
+    /// published event under its former id. Choose the aggregate's key as the seed, because the
+    /// library then knows that any of the aggregate's timeouts may repeat a lost event, and does not
+    /// hold those timeouts back.
     ///
     /// Do not schedule a timeout with this context, because every timeout with the same type and
     /// key would get the same id.

@@ -12,8 +12,10 @@
 //! the timeout only at their next poll.
 //!
 //! After a restart or a restore of the database, timeouts wait while the library repairs what was
-//! lost, because a lost change may have cancelled one of them. `docs/limits.md` lists the cases in
-//! which a cancelled timeout runs all the same.
+//! lost, because a lost change may have cancelled one of them. After that, a timeout still waits for
+//! as long as its own aggregate lacks a change. So give a timeout the `AGGREGATE` and the key of the
+//! events that can cancel it. `docs/limits.md` lists the cases in which a cancelled timeout runs all
+//! the same.
 //!
 //! A timeout never passes through the broker. It waits in the table `inbox_timeouts`, and when it
 //! is due, it becomes a parked event of the subscription `timeouts`. So a handler that fails gets
@@ -77,7 +79,8 @@ use crate::event::{AggregateId, CAUSED_BY_MESSAGE, DomainEvent, Envelope};
 use crate::handler::HandlerError;
 use crate::nats::wire::UNORDERED_PREFIX;
 use crate::outbox::admission::Decision;
-use crate::outbox::{Error, Outbox, Transaction, derived};
+use crate::outbox::{Error, Outbox, Transaction, derived, json};
+use crate::recovery::lost_change;
 
 /// The name of the subscription that handles timeouts, and the `source` of every timeout.
 pub(crate) const NAME: &str = "timeouts";
@@ -88,6 +91,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 const BATCH_SIZE: i64 = 1_000;
 const WAITING: &str =
     "timeouts wait for the repair that follows a restart or a restore of the database";
+const LACKS_A_CHANGE: &str = "the timeout waits, because a change that its aggregate has lost may \
+                              have cancelled it: see outboxctl incidents list";
 
 /// Schedules `message` to be handled `delay` from now, by the database's clock.
 ///
@@ -99,7 +104,7 @@ const WAITING: &str =
 /// only the second timeout takes effect.
 ///
 /// Fails if `tx` has no event context, if `key` is not a valid aggregate id, if `message` cannot be
-/// turned into a message, or if the database fails.
+/// turned into a message of up to 8 MiB, or if the database fails.
 pub async fn schedule<E: DomainEvent + Serialize>(
     tx: &mut Transaction,
     key: impl ToString,
@@ -122,7 +127,7 @@ pub async fn schedule<E: DomainEvent + Serialize>(
         time: String::new(),
         context,
         attributes: Default::default(),
-        payload: serde_json::to_vec(message)?.into(),
+        payload: json::to_json(message)?.into(),
     };
     let mut message = envelope.to_message(NAME)?;
     message.set_ordered(false);
@@ -411,6 +416,33 @@ struct UnlessCancelled {
     is_external: bool,
 }
 
+impl UnlessCancelled {
+    /// Returns false if the timeout is cancelled, and fails if it must wait for a repair.
+    async fn start(&self, timeout: &Envelope) -> Result<bool, HandlerError> {
+        let find = sqlx::query_as(FIND).bind(timeout.id);
+        let found: Option<(bool, bool)> = with_db_timeout(find.fetch_optional(&self.db)).await?;
+        let Some((must_wait, may_lack_change)) = found else {
+            return Ok(false);
+        };
+        // `PARK_DUE` has not held this timeout back, because it was parked before the restore.
+        if must_wait {
+            return Err(HandlerError::Unavailable(WAITING.into()));
+        }
+        if may_lack_change && with_db_timeout(lost_change::holds_back(&self.db, timeout)).await? {
+            return Err(HandlerError::Unavailable(LACKS_A_CHANGE.into()));
+        }
+        if !self.is_external {
+            return Ok(true);
+        }
+        let start = sqlx::query_scalar(START).bind(timeout.id);
+        match with_db_timeout(start.fetch_optional(&self.db)).await? {
+            Some(true) => Err(HandlerError::Unavailable(WAITING.into())),
+            Some(false) => Ok(true),
+            None => Ok(false),
+        }
+    }
+}
+
 impl ErasedHandler for UnlessCancelled {
     fn call(
         &self,
@@ -418,14 +450,11 @@ impl ErasedHandler for UnlessCancelled {
         epochs: Option<EpochSource>,
     ) -> HandlerFuture<'_, CallResult> {
         Box::pin(async move {
-            let must_wait =
-                sqlx::query_scalar(if self.is_external { START } else { FIND }).bind(envelope.id);
             let id = envelope.id;
-            let called = match with_db_timeout(must_wait.fetch_optional(&self.db)).await? {
-                // `PARK_DUE` has not held this timeout back, because it was parked before the restore.
-                Some(true) => return Err(HandlerError::Unavailable(WAITING.into())),
-                Some(false) => Some(self.inner.call(with_cause(envelope), epochs).await?),
-                None => None,
+            let called = if self.start(&envelope).await? {
+                Some(self.inner.call(with_cause(envelope), epochs).await?)
+            } else {
+                None
             };
             Ok(Arc::new((id, called)) as CallResult)
         })
@@ -477,11 +506,17 @@ fn with_cause(mut timeout: Arc<Envelope>) -> Arc<Envelope> {
     timeout
 }
 
-/// Returns whether the timeout must wait, or no row if the timeout is cancelled.
-const FIND: &str = with_repair!("SELECT must_wait FROM inbox_timeouts, repair WHERE event_id = $1");
+/// Returns whether all timeouts must wait, and whether a lost change could have cancelled this one.
+/// Returns no row if the timeout is cancelled.
+const FIND: &str = with_repair!(
+    "
+    SELECT must_wait, NOT is_started AND EXISTS (SELECT FROM recovered_events WHERE resolved_at IS NULL)
+    FROM inbox_timeouts, repair WHERE event_id = $1"
+);
 
 /// Marks a timeout as started before its external call, so that the timeout can no longer be
-/// cancelled. A timeout that must wait is left as it is. The result is the same as that of `FIND`.
+/// cancelled. Returns whether the timeout must wait instead, because the database may have been
+/// restored since `FIND`, or no row if the timeout is cancelled.
 ///
 /// A locked row belongs to a cancellation that has not committed yet. Waiting for the lock would
 /// hold a connection for as long as that transaction lasts, so `NOWAIT` makes this attempt fail,

@@ -13,9 +13,10 @@
 //! database are consistent. A restore rolls the checkpoints back too, and the reconciler compares
 //! everything after the last valid one.
 //!
-//! Three modules protect the data meanwhile. `peers` keeps a copy of the database from doing any
-//! work, `epoch` decides when writes may go on after a restart or a restore, and `guard` makes a
-//! handler that runs again repeat its first effect.
+//! Four modules protect the data meanwhile. `peers` keeps a copy of the database from doing any
+//! work, `epoch` decides when writes may go on after a restart or a restore, `guard` makes a handler
+//! that runs again repeat its first effect, and `lost_change` holds back the timeouts of an aggregate
+//! that lacks a change.
 
 pub(crate) mod check;
 mod checkpoint;
@@ -25,6 +26,7 @@ pub(crate) mod holes;
 pub(crate) mod inbox;
 mod inbox_pass;
 pub(crate) mod incidents;
+pub(crate) mod lost_change;
 pub(crate) mod outbox;
 pub(crate) mod peers;
 pub(crate) mod rebuild;

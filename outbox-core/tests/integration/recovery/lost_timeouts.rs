@@ -6,19 +6,21 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use outbox_core::config::ConsumerConfig;
+use outbox_core::consumer::Consumer;
 use outbox_core::telemetry::Health;
-use outbox_core::testing::{TestInbox, make_timeout_due};
+use outbox_core::testing::{TestInbox, envelope, make_timeout_due};
 use outbox_core::timeouts::{self, Dispatcher};
 use outbox_core::{
     BoxError, CallLimits, DomainEvent, Envelope, ExternalHandler, Handler, HandlerError, Handlers,
-    Outbox, Outcome, Received, Repairer, Runtime, RuntimeConfig, Transaction,
+    Outbox, Outcome, Received, Repairer, Runtime, RuntimeConfig, Subscription, Transaction, admin,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use test_support::things::{TestOutbox, ThingHappened, WAIT_TIMEOUT, context, drain, run};
 use test_support::{await_rows, eventually};
+use uuid::Uuid;
 
-use super::restore::{await_open_barrier, begin_new_epoch, lose_everything, unresolved};
+use super::restore::{await_open_barrier, begin_new_epoch, lose_everything, reconcile, unresolved};
 use crate::support::Running;
 
 const RESERVATIONS: &str = "SELECT key, status FROM reservations ORDER BY key";
@@ -363,6 +365,149 @@ async fn an_overdue_timeout_makes_no_call_before_the_repairer_has_cancelled_it_a
 #[tokio::test]
 async fn a_timeout_that_was_parked_at_the_backup_waits_for_the_repairer_too() {
     restore_a_cancelled_timeout(true).await;
+}
+
+/// Publishes the events, and restores a backup that has the table `backup` of timeouts and only the
+/// first event of each reservation. The service has no repairer.
+async fn lose_second_events(service: &Service) {
+    drain(&service.fixture.relay()).await;
+    let restore = "DELETE FROM outbox_deliveries WHERE aggregate_sequence = 2;
+                   DELETE FROM outbox_events WHERE aggregate_sequence = 2;
+                   TRUNCATE inbox_timeouts, processed_events, inbox_sequences;
+                   UPDATE reservations SET status = 'held';
+                   INSERT INTO inbox_timeouts TABLE backup;
+                   UPDATE inbox_timeouts SET due_at = now()";
+    run(&service.fixture.db, restore).await;
+    begin_new_epoch(&service.fixture).await;
+    reconcile(&service.fixture).await;
+}
+
+async fn confirm(tx: &mut Transaction, key: &str) -> Result<(), outbox_core::Error> {
+    timeouts::cancel::<Expired>(tx, key).await?;
+    tx.append(key, 2, &Confirmed).map(drop)
+}
+
+#[tokio::test]
+async fn without_a_repairer_a_timeout_waits_while_its_aggregate_lacks_a_change() {
+    let service = Service::new().await;
+    let db = &service.fixture.db;
+    for key in ["abandoned", "confirmed"] {
+        service.reserve_by_request(key).await;
+    }
+    run(db, "CREATE TABLE backup AS TABLE inbox_timeouts").await;
+    let mut tx = service.outbox.begin(&context()).await.unwrap();
+    confirm(&mut tx, "confirmed").await.unwrap();
+    tx.commit().await.unwrap();
+    lose_second_events(&service).await;
+
+    let warehouse = Warehouse::default();
+    let dispatcher = warehouse.dispatcher(&service);
+    dispatcher.run_once().await.unwrap();
+    assert_eq!(warehouse.released(), ["abandoned"]);
+    // The wait uses up no attempt, and the timeout can still be cancelled.
+    let waiting = "SELECT key, is_started, attempts, last_error LIKE '%incidents list%'
+                   FROM parked_events JOIN inbox_timeouts USING (event_id)";
+    await_rows(db, waiting, &["confirmed,f,0,t"]).await;
+
+    // An operator gives the change up.
+    let operator = admin::Operator::new(db.clone(), "test", "test");
+    admin::resolve_incidents(&operator, "outbox_rolled_back", admin::DryRun::No)
+        .await
+        .unwrap();
+    run(db, "UPDATE parked_events SET next_attempt_at = now()").await;
+    dispatcher.run_once().await.unwrap();
+    assert_eq!(warehouse.released(), ["abandoned", "confirmed"]);
+}
+
+/// Confirms the reservation that the event names.
+struct Confirmations {
+    is_failing: bool,
+}
+
+impl Handler<ThingHappened> for Confirmations {
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        event: &Received<ThingHappened>,
+    ) -> Result<(), HandlerError> {
+        if self.is_failing {
+            return Err(HandlerError::Unavailable("not now".into()));
+        }
+        Ok(confirm(tx, event.data.0.as_str().unwrap()).await?)
+    }
+}
+
+#[tokio::test]
+async fn a_timeout_waits_for_the_parked_event_whose_handler_had_cancelled_it() {
+    let service = Service::new().await;
+    let db = &service.fixture.db;
+    service.reserve_by_request("a").await;
+    service.reserve_by_message("b").await;
+    run(db, "CREATE TABLE backup AS TABLE inbox_timeouts").await;
+    let confirmations = ["a", "b"].map(|key| {
+        let event = envelope(format!("payment-{key}"), 1, &ThingHappened(json!(key)));
+        event.unwrap().to_message("things").unwrap()
+    });
+    let deliver = async |is_failing| {
+        let handlers = Handlers::new()
+            .on(Confirmations { is_failing })
+            .ignoring(&[]);
+        let subscription = Subscription::new(service.fixture.name.clone(), "reservations");
+        let config = ConsumerConfig::default();
+        let consumer = Consumer::new(service.outbox.clone(), subscription, handlers, config);
+        consumer.unwrap().deliver(&confirmations).await.unwrap()
+    };
+    assert_eq!(deliver(false).await, [Outcome::Applied; 2]);
+    lose_second_events(&service).await;
+    assert_eq!(deliver(true).await, [Outcome::Parked; 2]);
+
+    let warehouse = Warehouse::default();
+    assert_eq!(warehouse.dispatcher(&service).run_once().await.unwrap(), 2);
+
+    assert_eq!(warehouse.released(), [""; 0]);
+}
+
+/// Derives the id of `Expired` from the reservation, so that any handler can repeat the event.
+struct ExpireByKey;
+
+async fn expire_by_key(tx: &mut Transaction, key: &str) -> Result<(), HandlerError> {
+    store_expiry(tx, key).await?;
+    let context = context().with_id_seed(key.parse()?);
+    tx.with_context(&context).append(key, 2, &Expired)?;
+    Ok(())
+}
+
+impl Handler<Expired> for ExpireByKey {
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        timeout: &Received<Expired>,
+    ) -> Result<(), HandlerError> {
+        expire_by_key(tx, &timeout.envelope.aggregate.key).await
+    }
+}
+
+#[tokio::test]
+async fn a_timeout_repeats_any_lost_change_whose_id_comes_from_the_aggregate() {
+    let service = Service::new().await;
+    let key = Uuid::now_v7().to_string();
+    service.reserve_by_request(&key).await;
+    run(
+        &service.fixture.db,
+        "CREATE TABLE backup AS TABLE inbox_timeouts",
+    )
+    .await;
+    let mut tx = service.outbox.begin(&context()).await.unwrap();
+    expire_by_key(&mut tx, &key).await.unwrap();
+    tx.commit().await.unwrap();
+    lose_second_events(&service).await;
+    assert_eq!(unresolved(&service.fixture).await, 1);
+
+    let handlers = Handlers::new().on(ExpireByKey);
+    let dispatcher = Dispatcher::new(service.outbox.clone(), handlers, ConsumerConfig::default());
+    dispatcher.unwrap().run_once().await.unwrap();
+
+    service.assert_expired(&[&key]).await;
 }
 
 #[tokio::test]
