@@ -11,12 +11,15 @@ use outbox_core::consumer::Consumer;
 use outbox_core::testing::envelope;
 use outbox_core::{
     DomainEvent, Envelope, EventContext, Handler, HandlerError, Handlers, Outbox, Received,
-    StreamSpec, Subscription, Transaction,
+    Runtime, RuntimeConfig, StreamSpec, Subscription, Transaction,
 };
 use serde::{Deserialize, Serialize};
 use sqlx::PgPool;
-use test_support::things::{WAIT_TIMEOUT, database, run, send_bursts_until};
-use test_support::{Postgres, eventually, new_database};
+use test_support::malformed::{self, RawMessage};
+use test_support::things::{TestOutbox, WAIT_TIMEOUT, database, drain, run, send_bursts_until};
+use test_support::{Nats, Postgres, await_rows, eventually, new_database};
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
 
 static LOG: Mutex<Vec<u8>> = Mutex::new(Vec::new());
 
@@ -53,6 +56,45 @@ fn assert_logged(spans: &str, message: &str) {
     for line in log.lines().filter(|line| line.contains(message)) {
         assert_eq!(line, format!(" INFO {spans}log_ids: {message}"));
     }
+}
+
+#[tokio::test]
+async fn the_log_names_a_message_that_breaks_the_connection() {
+    capture_log();
+    let nats = Nats::shared().await.unwrap();
+    let fixture = TestOutbox::on(nats).await;
+    let outbox = Outbox::new(fixture.db.clone());
+    let broker = fixture.stream().broker().clone();
+    let subscription = Subscription::new(fixture.name.clone(), "latin");
+    let runtime = Runtime::new(outbox, broker, RuntimeConfig::default())
+        .with_consumer(subscription, Handlers::new().ignoring_others());
+    let stop = CancellationToken::new();
+    let running = tokio::spawn(runtime.run(stop.clone()));
+    let subject = format!("{}.ThingHappened", fixture.name.subject_prefix);
+    let latin_1 = RawMessage {
+        subject: subject.clone().into(),
+        headers: b"NATS/1.0\r\nAuthor: M\xfcller\r\n\r\n".into(),
+        payload: b"{}".into(),
+    };
+
+    malformed::publish(nats, &[latin_1]).await;
+    fixture.append(Uuid::now_v7(), 1).await;
+    drain(&fixture.relay()).await;
+
+    await_rows(&fixture.db, "SELECT count(*) FROM processed_events", &["1"]).await;
+    await_rows(
+        &fixture.db,
+        "SELECT stream_sequence FROM dead_letters",
+        &["1"],
+    )
+    .await;
+    let facts = format!(
+        r#"stream_sequence=1 subject="{subject}" consumer="latin" defect="a header is not UTF-8""#
+    );
+    let log = captured_log();
+    assert!(log.contains(&facts), "{log}");
+    stop.cancel();
+    running.await.unwrap().unwrap();
 }
 
 fn assert_own_ids(events: &[Envelope]) {

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use async_nats::jetstream::stream::RawMessage;
-use async_nats::{HeaderMap, jetstream};
+use async_nats::{HeaderMap, HeaderName, StatusCode, jetstream};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use time::OffsetDateTime;
 
@@ -46,6 +46,8 @@ pub struct StoredMessage {
     pub sequence: u64,
     /// When the broker stored the message.
     pub stored_at: OffsetDateTime,
+    /// Why async-nats ends its connection when the broker delivers this message, if it does.
+    pub(crate) defect: Option<&'static str>,
 }
 
 /// The broker's response to `STREAM.MSG.GET`.
@@ -59,9 +61,10 @@ pub(super) struct GetResponse {
 pub(super) fn stored(
     GetResponse { message: raw }: GetResponse,
 ) -> Result<StoredMessage, base64::DecodeError> {
+    let headers = BASE64_STANDARD.decode(raw.headers.unwrap_or_default())?;
     let message = WireMessage {
         subject: replace_nul(&raw.subject),
-        headers: parse_headers(&BASE64_STANDARD.decode(raw.headers.unwrap_or_default())?),
+        headers: parse_headers(&headers),
         payload: BASE64_STANDARD.decode(raw.payload)?.into(),
         stream_sequence: Some(raw.sequence as i64),
     };
@@ -69,7 +72,39 @@ pub(super) fn stored(
         message,
         sequence: raw.sequence,
         stored_at: raw.time,
+        defect: find_defect(&raw.subject, &headers),
     })
+}
+
+/// Returns what async-nats cannot parse in a message. The client itself reports only that it has
+/// disconnected.
+fn find_defect(subject: &str, headers: &[u8]) -> Option<&'static str> {
+    // The broker's JSON has U+FFFD in place of the subject's invalid bytes.
+    if subject.contains(|c: char| c == char::REPLACEMENT_CHARACTER || c.is_whitespace()) {
+        return Some("the subject is not UTF-8, or has white space");
+    }
+    let Ok(headers) = str::from_utf8(headers) else {
+        return Some("a header is not UTF-8");
+    };
+    let mut lines = headers.lines();
+    let is_status = |rest: &str| {
+        let code = rest.split_whitespace().next();
+        code.is_none_or(|code| code.parse::<StatusCode>().is_ok())
+    };
+    if !lines
+        .next()?
+        .strip_prefix("NATS/1.0")
+        .is_some_and(is_status)
+    {
+        return Some("the first line of the headers is malformed");
+    }
+    let has_name = |line: &str| {
+        line.split_once(':')
+            .is_some_and(|(name, _)| name.parse::<HeaderName>().is_ok())
+    };
+    lines
+        .any(|line| line.starts_with(|c: char| !c.is_whitespace()) && !has_name(line))
+        .then_some("a header has no valid name")
 }
 
 /// Parses a raw block of headers. Bytes that are not UTF-8 become U+FFFD.
@@ -101,6 +136,42 @@ fn header(name: &str, value: &str) -> (String, String) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_defect_that_ends_a_connection_is_named() {
+        let cases: [(&str, &[u8], Option<&str>); 7] = [
+            ("a.b", b"", None),
+            ("a.b", "NATS/1.0 503\r\na: ü\r\n b\r\n\r\n".as_bytes(), None),
+            (
+                "a.\u{fffd}",
+                b"",
+                Some("the subject is not UTF-8, or has white space"),
+            ),
+            (
+                "a.b",
+                b"NATS/1.0\r\na: \xfc\r\n\r\n",
+                Some("a header is not UTF-8"),
+            ),
+            (
+                "a.b",
+                b"NATS/1.0 odd\r\n\r\n",
+                Some("the first line of the headers is malformed"),
+            ),
+            (
+                "a.b",
+                b"NATS/1.0\r\na b: c\r\n\r\n",
+                Some("a header has no valid name"),
+            ),
+            (
+                "a.b",
+                b"NATS/1.0\r\na\r\n\r\n",
+                Some("a header has no valid name"),
+            ),
+        ];
+        for (subject, headers, expected) in cases {
+            assert_eq!(find_defect(subject, headers), expected, "{headers:?}");
+        }
+    }
 
     #[test]
     fn malformed_headers_are_parsed() {

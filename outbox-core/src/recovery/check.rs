@@ -4,7 +4,7 @@
 use std::iter::Peekable;
 
 use futures::future::try_join_all;
-use futures::{Stream, StreamExt};
+use futures::{Stream, StreamExt, TryStreamExt};
 use sqlx::postgres::PgArguments;
 use sqlx::query::Query;
 use sqlx::{PgPool, Postgres};
@@ -13,6 +13,7 @@ use crate::consumer::ConsumerError;
 use crate::db::with_db_timeout;
 use crate::event::WireMessage;
 use crate::nats::broker::{Broker, BrokerError};
+use crate::nats::message::StoredMessage;
 use crate::outbox::Outbox;
 
 /// How many messages a scan requests at once. The number is small because each message may have a
@@ -111,6 +112,16 @@ pub(crate) fn scan<'a>(
     stream: &'a str,
     sequences: impl Iterator<Item = u64> + Send + 'a,
 ) -> impl Stream<Item = Result<Vec<WireMessage>, BrokerError>> + Send + Unpin + 'a {
+    scan_stored(broker, stream, sequences)
+        .map_ok(|chunk| chunk.into_iter().map(|stored| stored.message).collect())
+}
+
+/// Does the same as [`scan`], and keeps what else is known about each message.
+pub(super) fn scan_stored<'a>(
+    broker: &'a Broker,
+    stream: &'a str,
+    sequences: impl Iterator<Item = u64> + Send + 'a,
+) -> impl Stream<Item = Result<Vec<StoredMessage>, BrokerError>> + Send + Unpin + 'a {
     futures::stream::try_unfold(sequences.peekable(), move |mut sequences| async move {
         if sequences.peek().is_none() {
             return Ok(None);
@@ -126,7 +137,7 @@ async fn read_chunk(
     broker: &Broker,
     stream: &str,
     sequences: &mut Peekable<impl Iterator<Item = u64>>,
-) -> Result<Vec<WireMessage>, BrokerError> {
+) -> Result<Vec<StoredMessage>, BrokerError> {
     let mut chunk = Vec::new();
     let mut bytes = 0;
     while sequences.peek().is_some() && chunk.len() < CHUNK_MESSAGES && bytes < CHUNK_BYTES {
@@ -135,7 +146,7 @@ async fn read_chunk(
             .map(|sequence| broker.message_at(stream, sequence));
         for stored in try_join_all(requests).await?.into_iter().flatten() {
             bytes += stored.message.payload.len();
-            chunk.push(stored.message);
+            chunk.push(stored);
         }
     }
     Ok(chunk)

@@ -27,7 +27,7 @@ use async_nats::jetstream::stream;
 use futures::TryStreamExt;
 use time::OffsetDateTime;
 
-use super::check::{Check, ReconcileError, clear_stale_failures, scan};
+use super::check::{Check, ReconcileError, clear_stale_failures, scan, scan_stored};
 use super::checkpoint::{Checkpoint, Checkpoints};
 use super::inbox_pass::{self, Continuity, Pass, Positions};
 use super::start::{admit_first_events, last_before_start};
@@ -38,6 +38,7 @@ use crate::consumer::{Consumer, Start, durable};
 use crate::db::{Timestamp, with_db_timeout};
 use crate::event::{Envelope, WireMessage};
 use crate::nats::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
+use crate::nats::message::StoredMessage;
 use crate::nats::subject;
 use crate::outbox::Outbox;
 use crate::recovery::incidents::{self, IncidentKind, LostRange};
@@ -154,9 +155,11 @@ impl InboxCheck {
             stream,
         } = &self.checkpoints;
         let ack_floor = durable.ack_floor.stream_sequence as i64;
-        let mut chunks = scan(broker, stream, range);
+        let mut chunks = scan_stored(broker, stream, range);
         let mut events = 0;
-        while let Some(messages) = chunks.try_next().await? {
+        while let Some(chunk) = chunks.try_next().await? {
+            self.log_unreadable(&chunk, durable);
+            let messages = chunk.into_iter().map(|stored| stored.message).collect();
             let mut messages =
                 MessageFilter::new(db, self.consumer.subscription(), self.start_time)
                     .select(messages)
@@ -225,6 +228,27 @@ impl InboxCheck {
             stream,
         ))
         .await?)
+    }
+
+    /// Names each unacknowledged message that makes the NATS client drop its connection. Without
+    /// this line, the log would show only reconnects, as if the network were at fault.
+    fn log_unreadable(&self, messages: &[StoredMessage], durable: &Info) {
+        let filter = &self.consumer.subscription().filter;
+        for stored in messages {
+            if let Some(defect) = stored.defect
+                && stored.sequence > durable.ack_floor.stream_sequence
+                && subject::covers(filter, &stored.message.subject)
+            {
+                tracing::warn!(
+                    stream = self.checkpoints.stream,
+                    stream_sequence = stored.sequence,
+                    subject = ?stored.message.subject,
+                    consumer = self.checkpoints.reader,
+                    defect,
+                    "the NATS client drops its connection at a message that it cannot parse; the reconciler delivers the message instead, and its publisher should be corrected"
+                );
+            }
+        }
     }
 
     /// Looks up a sample of the acknowledged messages of `range`, and opens a `stream_shared`
