@@ -122,3 +122,18 @@ fn advice(error: &PgWireError) -> &'static str {
         .find(|(sign, _)| error.contains(sign))
         .map_or("", |(_, advice)| advice)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_error_for_an_md5_password_names_the_remedy() {
+        let refusal = PgWireError::Auth("unsupported auth method code: 5".to_owned());
+        let error = WalError::from(refusal).to_string();
+        assert!(
+            error.contains("MD5") && error.contains("scram-sha-256"),
+            "{error}"
+        );
+    }
+}

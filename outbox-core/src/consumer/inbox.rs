@@ -51,6 +51,9 @@ impl InFlight {
     ) -> Self {
         event.context.id_seed = Some(derived::derive_id(event.id, consumer));
         event.context.cause = Some(CAUSED_BY_MESSAGE.to_owned());
+        // This attribute describes the consumed event's payload, so it would be false on the events
+        // that the handler appends.
+        event.context.extensions.remove("dataschema");
         Self {
             message,
             event: Arc::new(event),

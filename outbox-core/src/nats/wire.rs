@@ -9,6 +9,7 @@
 //! - In *structured mode*, the payload is one JSON object with the attributes and the data.
 //!   Consumers read this mode too, because other producers may send it.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -336,7 +337,7 @@ impl CloudEvent {
             if let Some(name) = name.strip_prefix("ce-") {
                 binary.attributes.insert(
                     name.to_owned(),
-                    percent_decode_str(value)
+                    percent_decode_str(&unquote(value))
                         .decode_utf8()
                         .ok()
                         .map(String::from),
@@ -462,6 +463,26 @@ impl CloudEvent {
             .parse()
             .map_err(|_| invalid(name, problem))
     }
+}
+
+/// Removes the quotes and the backslash escapes of a header value such as `"order \"42\""`. The
+/// binding lets a producer quote a value in this way, and wants that undone before the
+/// percent-decoding. Any other value is returned as it is.
+fn unquote(value: &str) -> Cow<'_, str> {
+    let Some(quoted) = value.strip_prefix('"') else {
+        return value.into();
+    };
+    let mut text = String::new();
+    let mut characters = quoted.chars();
+    while let Some(character) = characters.next() {
+        match character {
+            '"' if characters.as_str().is_empty() => return text.into(),
+            '"' => break,
+            '\\' => text.extend(characters.next()),
+            _ => text.push(character),
+        }
+    }
+    value.into()
 }
 
 fn invalid(attribute: &str, problem: &'static str) -> WireError {

@@ -62,6 +62,52 @@ async fn with_one_event(nats: &Nats) -> TestOutbox {
     outbox
 }
 
+struct Welcome;
+
+impl Handler<CustomerCreated> for Welcome {
+    async fn handle(
+        &self,
+        tx: &mut Transaction,
+        event: &Received<CustomerCreated>,
+    ) -> Result<(), HandlerError> {
+        let schema = &event.envelope.attributes["dataschema"];
+        tx.append(
+            "welcome",
+            1,
+            &test_support::things::ThingHappened(json!(schema)),
+        )?;
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn the_events_of_a_handler_inherit_extensions_but_no_dataschema() {
+    let outbox = TestOutbox::new().await;
+    let headers = json!({"tenantid": "acme", "dataschema": "urn:customer"});
+    sqlx::query(APPEND)
+        .bind(headers)
+        .execute(&outbox.db)
+        .await
+        .unwrap();
+    drain(&outbox.relay()).await;
+    let consumer = Consumer::new(
+        outbox_core::Outbox::new(outbox.db.clone()),
+        Subscription::new(outbox.name.clone(), "reader"),
+        Handlers::new().on(Welcome).ignoring(&[]),
+        Default::default(),
+    );
+
+    consumer
+        .unwrap()
+        .deliver(&outbox.messages().await)
+        .await
+        .unwrap();
+
+    let appended = "SELECT payload #>> '{}', headers ->> 'tenantid', headers ? 'dataschema'
+                    FROM outbox_events WHERE aggregate_id = 'welcome'";
+    await_rows(&outbox.db, appended, &["urn:customer,acme,f"]).await;
+}
+
 #[tokio::test]
 async fn an_extension_reaches_the_handler_or_is_refused_at_append() {
     let outbox = with_one_event(Nats::shared().await.unwrap()).await;

@@ -45,6 +45,21 @@ fn header_values_are_visible_ascii_on_the_wire() {
 }
 
 #[test]
+fn a_quoted_header_is_unquoted_and_then_percent_decoded() {
+    for (header, expected) in [
+        (r#""a b""#, "a b"),
+        (r#""a \"b\" \\ %C3%A4""#, r#"a "b" \ ä"#),
+        ("%22a%22", r#""a""#),
+        (r#""a" and "b""#, r#""a" and "b""#),
+        (r#""open\""#, r#""open\""#),
+    ] {
+        let mut message = envelope().to_message("things").unwrap();
+        message.headers.insert("ce-subject".into(), header.into());
+        assert_eq!(Envelope::read(&message).unwrap().aggregate.key, expected);
+    }
+}
+
+#[test]
 fn a_type_that_cannot_be_part_of_a_subject_is_refused() {
     for event_type in ["", "a b", "*", ">", "naïve", "a\0"] {
         let mut event = envelope();
