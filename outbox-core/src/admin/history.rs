@@ -125,7 +125,7 @@ WITH unpublished AS (",
 )
 SELECT ",
     event_columns!(),
-    ", coalesce(unpublished.state, 'published') AS state, event.payload, event.headers
+    ", coalesce(unpublished.state, 'published') AS state, outbox_payload_text(event.payload)::jsonb AS payload, event.headers
 FROM outbox_events event
 JOIN outbox_deliveries delivery USING (event_id)
 LEFT JOIN unpublished USING (event_id)
