@@ -81,13 +81,13 @@ impl<S: Sync> FromRequest<S> for RawBody {
     type Rejection = Problem;
 
     async fn from_request(mut request: Request, _state: &S) -> Result<Self, Problem> {
+        if asks_to_send_too_much(request.headers()) {
+            return Err(too_large());
+        }
         DefaultBodyLimit::max(MAX_BODY_BYTES).apply(&mut request);
         match tokio::time::timeout(BODY_TIMEOUT, Bytes::from_request(request, &())).await {
             Ok(Ok(body)) => Ok(Self(body)),
-            Ok(Err(error)) if error.status() == StatusCode::PAYLOAD_TOO_LARGE => Err(Problem::new(
-                StatusCode::PAYLOAD_TOO_LARGE,
-                "the body is larger than 64 KiB",
-            )),
+            Ok(Err(error)) if error.status() == StatusCode::PAYLOAD_TOO_LARGE => Err(too_large()),
             Ok(Err(_)) => Err(Problem::bad_request("the body is incomplete")),
             Err(_elapsed) => Err(Problem::new(
                 StatusCode::REQUEST_TIMEOUT,
@@ -95,6 +95,23 @@ impl<S: Sync> FromRequest<S> for RawBody {
             )),
         }
     }
+}
+
+/// A client that sends `Expect: 100-continue` waits before it uploads, and the first read of the
+/// body would tell it to go ahead. Any other client is sending already, and is more likely to get
+/// its response if the service reads up to the limit before it hangs up.
+fn asks_to_send_too_much(headers: &HeaderMap) -> bool {
+    let length = headers
+        .get(header::CONTENT_LENGTH)
+        .and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
+    headers.contains_key(header::EXPECT) && length > Some(MAX_BODY_BYTES as u64)
+}
+
+fn too_large() -> Problem {
+    Problem::new(
+        StatusCode::PAYLOAD_TOO_LARGE,
+        "the body is larger than 64 KiB",
+    )
 }
 
 async fn read_json(request: Request) -> Result<Box<RawValue>, Problem> {

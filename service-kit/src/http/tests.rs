@@ -267,6 +267,25 @@ async fn a_body_of_64_kib_is_read_and_one_byte_more_is_too_large() {
 }
 
 #[tokio::test]
+async fn a_client_that_asks_first_is_told_to_continue_only_within_the_limit() {
+    let api = Api::start().await;
+    for (length, status) in [(65_536_u64, 100), (65_537, 413), (10_000_000_000, 413)] {
+        let head = format!(
+            "POST /orders HTTP/1.1\r\nhost: shop\r\ncontent-type: application/json\r\n\
+             expect: 100-continue\r\ncontent-length: {length}\r\n\r\n"
+        );
+        let mut stream = connect(api.address()).await;
+        stream.write_all(head.as_bytes()).await.unwrap();
+        let mut start = [0; 12];
+        stream.read_exact(&mut start).await.unwrap();
+        assert_eq!(
+            String::from_utf8_lossy(&start),
+            format!("HTTP/1.1 {status}")
+        );
+    }
+}
+
+#[tokio::test]
 async fn a_body_that_does_not_say_that_it_is_json_is_of_an_unsupported_type() {
     let api = Api::start().await;
     let customer = Uuid::new_v4();
