@@ -7,13 +7,31 @@ use crate::start::StartError;
 
 /// Reads `250ms`, `30s`, `7d`. Refuses zero, because no setting can use it.
 pub fn duration(text: &str) -> Result<Duration, String> {
+    let duration = duration_or_zero(text)?;
+    if duration.is_zero() {
+        return Err("must be more than zero".to_owned());
+    }
+    Ok(duration)
+}
+
+pub fn duration_or_zero(text: &str) -> Result<Duration, String> {
+    // humantime reads `5M` as five months, but whoever writes it usually means minutes.
+    if text
+        .split(|c: char| !c.is_alphabetic())
+        .any(|unit| unit == "M")
+    {
+        let minutes = text.trim().replace('M', "m");
+        let months = text.trim().replace('M', "months");
+        return Err(format!(
+            "write {minutes} for minutes, or {months} for months"
+        ));
+    }
     let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
     // humantime's year has 365.25 days.
-    let longest = Duration::from_hours(36_525 * 24);
-    let is_usable = !duration.is_zero() && duration <= longest;
-    is_usable
-        .then_some(duration)
-        .ok_or_else(|| "must be more than zero and at most 100 years".to_owned())
+    if duration > Duration::from_hours(36_525 * 24) {
+        return Err("must be at most 100 years".to_owned());
+    }
+    Ok(duration)
 }
 
 /// Reads the address of a listener.
@@ -23,7 +41,9 @@ pub fn address(text: &str) -> Result<SocketAddr, &'static str> {
 }
 
 /// Resolves a secret: `file:PATH` is the file's current content, and anything else is literal.
+/// White space around the secret is removed, because `echo` and most editors add a line end.
 pub fn secret(setting: &str, value: &str) -> Result<String, StartError> {
+    let value = value.trim();
     value
         .strip_prefix("file:")
         .map_or_else(|| Ok(value.to_owned()), |path| read_file(setting, path))
@@ -32,7 +52,7 @@ pub fn secret(setting: &str, value: &str) -> Result<String, StartError> {
 pub fn read_file(setting: &str, path: &str) -> Result<String, StartError> {
     let text = std::fs::read_to_string(path)
         .map_err(|error| StartError::setting(setting, format!("{path}: {error}")))?;
-    Ok(text.trim_end_matches(['\r', '\n']).to_owned())
+    Ok(text.trim().to_owned())
 }
 
 #[cfg(test)]
@@ -47,6 +67,34 @@ mod tests {
         assert!(duration("100years").is_ok());
         for wrong in ["", "7", "0s", "-1s", "soon", "100years 1s", "9999999999d"] {
             assert!(duration(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_capital_m_is_refused_with_both_of_its_meanings() {
+        for (text, advice) in [
+            ("5M", "write 5m for minutes, or 5months for months"),
+            (
+                "1h 30 M",
+                "write 1h 30 m for minutes, or 1h 30 months for months",
+            ),
+            ("2M30s", "write 2m30s for minutes, or 2months30s for months"),
+        ] {
+            assert_eq!(duration(text), Err(advice.to_owned()));
+        }
+        assert!(duration("5months").is_ok());
+    }
+
+    #[test]
+    fn white_space_around_a_secret_or_in_its_file_is_removed() {
+        let folder = test_support::private_folder("secret").unwrap();
+        let path = folder.path().join("key");
+        std::fs::write(&path, "\t two words \r\n\n").unwrap();
+        for value in [
+            " two words\n".to_owned(),
+            format!("file:{}\n", path.display()),
+        ] {
+            assert_eq!(secret("KEY", &value).unwrap(), "two words");
         }
     }
 }

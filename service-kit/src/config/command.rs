@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use clap::error::ErrorKind;
 use clap::{ArgMatches, Args, FromArgMatches, Id, Subcommand};
 
-use super::{DatabaseArgs, ProcessArgs, ignore_empty_variables};
+use super::{DatabaseArgs, ProcessArgs, variables};
 
 /// What a service does instead of serving.
 #[derive(Debug, Clone, Copy, Subcommand)]
@@ -63,6 +63,11 @@ impl Invocation {
 fn parse_only<A: Args>(program: &clap::Command, words: &[OsString]) -> Result<A, clap::Error> {
     let own = A::augment_args(clap::Command::default());
     let ids: Vec<&Id> = own.get_arguments().map(clap::Arg::get_id).collect();
+    variables::check(
+        program
+            .get_arguments()
+            .filter(|arg| ids.contains(&arg.get_id())),
+    )?;
     let matches = match_only(program, &ids, words)?;
     for setting in own.get_arguments() {
         let id = setting.get_id().as_str();
@@ -84,7 +89,7 @@ fn match_only(
     ids: &[&Id],
     words: &[OsString],
 ) -> Result<ArgMatches, clap::Error> {
-    ignore_empty_variables(program.clone())
+    variables::tidy(program.clone())
         .mut_args(|arg| {
             if ids.contains(&arg.get_id()) {
                 arg

@@ -3,12 +3,13 @@
 mod args;
 mod command;
 mod nats;
+pub(crate) mod variables;
 
 use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use clap::{Arg, Args, Parser};
+use clap::{Args, Parser};
 use outbox_core::config::{ConfigError, ConsumerConfig};
 
 pub use self::args::Switch;
@@ -23,7 +24,7 @@ pub use self::nats::BrokerArgs;
 #[doc(hidden)]
 pub use crate::db::pool::DatabaseArgs;
 use crate::start::{StartError, print_error};
-use crate::value::address;
+use crate::value::{address, duration_or_zero};
 pub use crate::value::{duration, secret};
 
 /// The settings of any service. A service flattens them into its own `Config` and sets the two
@@ -42,7 +43,7 @@ pub struct ServiceConfig {
     pub(crate) admin_addr: SocketAddr,
     /// How long the service still accepts requests after SIGTERM. The readiness check fails during
     /// this time, so that load balancers can send new requests elsewhere.
-    #[arg(long, env, default_value = "0s", value_parser = humantime::parse_duration)]
+    #[arg(long, env, default_value = "0s", value_parser = duration_or_zero)]
     pub(crate) shutdown_drain: Duration,
     /// Whether the service migrates its database when it starts.
     #[arg(long, env, default_value = "on")]
@@ -129,8 +130,8 @@ impl ServiceConfig {
 /// one line that names it.
 #[doc(hidden)]
 pub fn read<C: Parser>() -> C {
-    let matches = ignore_empty_variables(C::command()).try_get_matches();
-    matches
+    variables::check_all(&C::command())
+        .and_then(|()| variables::tidy(C::command()).try_get_matches())
         .and_then(|matches| C::from_arg_matches(&matches))
         .unwrap_or_else(|error| exit_with(&C::command(), &error))
 }
@@ -146,19 +147,6 @@ pub(crate) fn exit_with(program: &clap::Command, error: &clap::Error) -> ! {
         one_line(&error.to_string())
     ));
     std::process::exit(2)
-}
-
-/// Compose and Helm turn a missing value into an empty variable. As a value, `RUST_LOG=` would hide
-/// every warning.
-fn ignore_empty_variables(command: clap::Command) -> clap::Command {
-    let is_empty = |arg: &Arg| {
-        arg.get_env()
-            .and_then(std::env::var_os)
-            .is_some_and(|value| value.is_empty())
-    };
-    command
-        .mut_args(|arg| if is_empty(&arg) { arg.env(None) } else { arg })
-        .mut_subcommands(ignore_empty_variables)
 }
 
 /// Keeps clap's first paragraph and its spelling suggestion.

@@ -18,6 +18,7 @@ use reqwest::Url;
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
+use crate::config::variables::{PADDED, is_padded};
 use crate::start::StartError;
 
 const TRACEPARENT: &str = "traceparent";
@@ -50,7 +51,23 @@ impl Endpoint {
 
 /// An empty variable counts as unset.
 fn read_variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
+    let value = std::env::var(name).ok()?.trim().to_owned();
+    (!value.is_empty()).then_some(value)
+}
+
+/// The SDK reads the variables for sampling and batching itself, and takes its default for a value
+/// that ends in a line end. It does trim the headers.
+fn check_variables() -> Result<(), StartError> {
+    for (variable, _) in std::env::vars_os() {
+        let name = variable.to_string_lossy();
+        let is_trimmed = ["_ENDPOINT", "_HEADERS", "_SERVICE_NAME"]
+            .iter()
+            .any(|end| name.ends_with(end));
+        if name.starts_with("OTEL_") && !is_trimmed && is_padded(&variable) {
+            return Err(StartError::setting(name, PADDED));
+        }
+    }
+    Ok(())
 }
 
 /// An exporter of spans to `endpoint`.
@@ -58,6 +75,7 @@ pub(crate) fn exporter(
     Endpoint { variable, url }: Endpoint,
     service: &str,
 ) -> Result<(SdkTracerProvider, SdkTracer), StartError> {
+    check_variables()?;
     let exporter = SpanExporter::builder()
         .with_http()
         .with_endpoint(without_login(url))

@@ -3,13 +3,18 @@
 use std::time::Duration;
 
 use sqlx::PgPool;
-use test_support::processes::{UNREACHABLE_DATABASE, start_without_broker, startup_error};
+use test_support::processes::{
+    UNREACHABLE_DATABASE, run_to_end, start_without_broker, startup_error, text,
+};
 use test_support::requests::{connect, send};
 use test_support::things::WAIT_TIMEOUT;
-use test_support::{TEMPLATE, eventually, free_port, http_client};
+use test_support::{
+    Nats, Service, TEMPLATE, eventually, free_port, http_client, new_database, private_folder,
+    program,
+};
 use tokio::io::AsyncReadExt;
 
-use crate::{PROGRAMS, new_parcel_path};
+use crate::{NOTES, PROGRAMS, new_parcel_path};
 
 #[tokio::test]
 async fn an_invalid_setting_is_one_line_that_names_it() {
@@ -52,6 +57,7 @@ async fn an_invalid_setting_is_one_line_that_names_it() {
         ("RELAY_PUBLISH_TIMEOUT", "soon"),
         ("RELAY_POLL_MAX", "0s"),
         ("RELAY_BACKOFF_MAX", "1"),
+        ("RELAY_BACKOFF_MAX", "5M"),
         ("RELAY_MAX_ATTEMPTS", "0"),
         ("STREAM_MAX_AGE", "week"),
         ("STREAM_MAX_BYTES", "0"),
@@ -62,6 +68,7 @@ async fn an_invalid_setting_is_one_line_that_names_it() {
         ("HTTP_ADDR", "x"),
         ("HTTP_ADDR", "127.0.0.1:65536"),
         ("SHUTDOWN_DRAIN", "5"),
+        ("SHUTDOWN_DRAIN", "1M"),
         ("RELAY", "maybe"),
         ("MIGRATE", "yes"),
         ("CONSUMER_PREFETCH", "0"),
@@ -163,6 +170,51 @@ async fn an_empty_variable_counts_as_unset() {
             .ok_or(service.log_tail())
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_line_end_after_a_setting_that_is_no_text_is_refused_by_name() {
+    for name in PROGRAMS {
+        for setting @ (variable, _) in [
+            ("ADMIN_ADDR", "127.0.0.1:0\n"),
+            ("LOG_FORMAT", "json\r\n"),
+            ("NATS_TLSFIRST", "true\n"),
+            ("RELAY_BATCH", " 100"),
+            ("OTEL_TRACES_SAMPLER", "always_off\n"),
+        ] {
+            let collector = ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:1");
+            let line = startup_error(name, &[UNREACHABLE_DATABASE, collector, setting]).await;
+            assert!(
+                line.contains(&format!("{variable}: has a line end")),
+                "{line}"
+            );
+        }
+    }
+    let settings = [UNREACHABLE_DATABASE, ("DATABASE_POOL", "10\n")];
+    let error = text(&run_to_end(TEMPLATE, &["migrate"], &settings).await.stderr);
+    assert!(error.contains("DATABASE_POOL: has a line end"), "{error}");
+}
+
+#[tokio::test]
+async fn secrets_and_other_texts_work_with_white_space_around_them() {
+    let login = r#"authorization { user: "shop", password: "two words" }"#;
+    let folder = private_folder("secrets").unwrap();
+    let config = folder.path().join("nats.conf");
+    std::fs::write(&config, login).unwrap();
+    let nats = Nats::start_secured(&config).await.unwrap();
+    let user = folder.path().join("user");
+    std::fs::write(&user, "shop \r\n").unwrap();
+    let database = new_database("kit").await.unwrap();
+    let settings = [
+        ("DATABASE_URL", &*format!(" {database}\n")),
+        ("NATS_URL", &format!("{}\n", nats.url())),
+        ("NATS_USER", &format!("file:{}\n", user.display())),
+        ("NATS_PASSWORD", "two words\n"),
+        ("NATS_TOKEN", "\n"),
+        ("NATS_JS_API_PREFIX", "$JS.API\n"),
+    ];
+    let service = Service::start_program(program(NOTES).await.unwrap(), &settings).unwrap();
+    service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
