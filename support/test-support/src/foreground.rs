@@ -85,12 +85,12 @@ pub fn address(service: &str, documented: u16, moved: &mut Vec<String>) -> Strin
     format!("127.0.0.1:{port}")
 }
 
-/// Prints a service's URLs and log path.
+/// Prints the URLs of a service's API documentation and health status, and the path of its log.
 pub fn show(service: &Service) {
     // A relay, or a service that only consumes, has no HTTP API.
     let has_api = TcpStream::connect(service.url("").trim_start_matches("http://")).is_ok();
     let http = if has_api {
-        service.url("/")
+        service.url("/docs")
     } else {
         String::new()
     };
