@@ -1,5 +1,6 @@
 //! Everything that `cargo dev` runs: both services and a relay, with what they need.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use e2e_tests::{Call, MockGateway, Reply, Service};
@@ -11,10 +12,15 @@ use tokio::process::Command;
 
 /// The gateway keeps a charge of this amount pending for a few seconds.
 pub const PENDING_AMOUNT: i64 = 1_414;
+/// A charge of this amount stays pending for long enough that you can cancel it in the web UI.
+pub const LONG_PENDING_AMOUNT: i64 = 1_415;
+pub const LONG_PENDING_TIME: Duration = Duration::from_secs(20);
 
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// Never share this with a spawned task. The task would drop it while the runtime shuts down, and
+/// the removal of a container would then wait for that runtime for ever.
 pub struct Stack {
     // Before the servers they use, because fields are dropped in this order.
     pub orders: Service,
@@ -23,7 +29,7 @@ pub struct Stack {
     pub payments: Service,
     /// The services that the pair does not know.
     pub others: Vec<Service>,
-    pub gateway: MockGateway,
+    pub gateway: Arc<MockGateway>,
     pub to_databases: [Proxy; 2],
     pub nats: Nats,
     pub postgres: Postgres,
@@ -52,6 +58,11 @@ impl Stack {
     }
 
     pub async fn stop(&self) -> anyhow::Result<()> {
+        // Otherwise each service would wait for these until its SHUTDOWN_GRACE is over.
+        self.gateway.release();
+        for proxy in &self.to_databases {
+            proxy.refuse(false);
+        }
         for service in self.services() {
             // A frozen process does not see the signal to stop. One that has ended cannot be
             // thawed.
@@ -63,7 +74,7 @@ impl Stack {
 }
 
 async fn start_services(postgres: Postgres, nats: Nats) -> anyhow::Result<Stack> {
-    let gateway = MockGateway::start(reply_as_the_sandbox).await;
+    let gateway = Arc::new(MockGateway::start(reply_as_the_sandbox).await);
     let (orders_url, to_orders) = Proxy::of(&postgres.ensure_database("orders").await?).await?;
     let (payments_url, to_payments) =
         Proxy::of(&postgres.ensure_database("payments").await?).await?;
@@ -148,6 +159,7 @@ fn reply_as_the_sandbox(call: &Call) -> Reply {
     match call.amount() {
         _ if call.is_refund() => Reply::Done,
         PENDING_AMOUNT => Reply::Pending(Duration::from_secs(3)),
+        LONG_PENDING_AMOUNT => Reply::Pending(LONG_PENDING_TIME),
         amount if amount % 100 == 13 => Reply::Declined("insufficient_funds"),
         _ => Reply::Done,
     }

@@ -1,7 +1,5 @@
 //! Runs the pair with sample orders.
 
-use std::sync::Arc;
-
 use anyhow::{bail, ensure};
 use e2e_tests::Api;
 use test_support::ShutdownSignal;
@@ -32,10 +30,10 @@ pub struct Options {
 pub async fn up(once: bool, options: &Options) -> anyhow::Result<()> {
     let mut stop = ShutdownSignal::listen()?;
     let stack = tokio::select! {
-        stack = Stack::start() => Arc::new(stack?),
+        stack = Stack::start() => stack?,
         () = stop.signalled() => bail!("stopped before everything was up"),
     };
-    let (faults, toggles) = Faults::new();
+    let (faults, requests) = Faults::new();
     let failures = tokio::select! {
         failures = place_orders(&stack, options.verbose) => failures?,
         died = wait_for_unexpected_exit(stack.services(), |service| faults.affects(service)) => bail!(died),
@@ -50,7 +48,7 @@ pub async fn up(once: bool, options: &Options) -> anyhow::Result<()> {
         show_addresses(&stack, ui.as_deref());
         tokio::select! {
             died = wait_for_unexpected_exit(stack.services(), |service| faults.affects(service)) => bail!(died),
-            () = faults.run(&stack, toggles) => {}
+            () = faults.run(&stack, requests) => {}
             () = stop.signalled() => print_error!("\n{DIM}stopping{PLAIN}"),
         }
     }

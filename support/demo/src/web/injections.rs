@@ -1,5 +1,6 @@
 //! One-off faults.
 
+use anyhow::bail;
 use async_nats::HeaderMap;
 use outbox_core::admin::Selection;
 use outbox_core::{Broker, admin};
@@ -10,14 +11,19 @@ use crate::stack::Stack;
 
 const REPLAY_RATE: u32 = 5_000;
 
-/// Publishes every event of both services once more, as an operator would.
-pub async fn deliver_again(stack: &Stack) -> anyhow::Result<()> {
+/// Under order-service's own source, a message that its outbox lacks would be evidence of a second
+/// database on the stream, and would open a `stream_shared` incident.
+pub const POISON_SOURCE: &str = "/cargo-dev";
+
+/// Publishes every event of both services once more, as an operator would, and returns their number.
+pub async fn deliver_again(stack: &Stack) -> anyhow::Result<usize> {
+    let mut sent = 0;
     let broker = Broker::connect(stack.nats.url(), "cargo-dev").await?;
     for database in ["orders", "payments"] {
         let operator = outboxctl::connect(database, &stack.postgres.url(database), "cargo dev")?;
         let all = Selection::default();
         let never = CancellationToken::new();
-        admin::replay(
+        let replayed = admin::replay(
             &operator,
             &broker,
             &all,
@@ -27,8 +33,12 @@ pub async fn deliver_again(stack: &Stack) -> anyhow::Result<()> {
             |_, _| {},
         )
         .await?;
+        sent += replayed.sent;
+        if let Some(reason) = replayed.interrupted {
+            bail!("it stopped after {sent} messages: {reason}");
+        }
     }
-    Ok(())
+    Ok(sent)
 }
 
 /// Publishes an event with an invalid payload.
@@ -37,7 +47,7 @@ pub async fn send_poison(stack: &Stack) -> anyhow::Result<()> {
     for (name, value) in [
         ("ce-specversion", "1.0"),
         ("ce-id", &*Uuid::now_v7().to_string()),
-        ("ce-source", "/order-service"),
+        ("ce-source", POISON_SOURCE),
         ("ce-type", "OrderCreated"),
         ("ce-subject", &Uuid::now_v7().to_string()),
         ("ce-sequence", "1"),

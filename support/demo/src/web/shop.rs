@@ -2,13 +2,22 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use e2e_tests::{Clients, Service};
+use e2e_tests::Service;
+use reqwest::StatusCode;
 use serde::Deserialize;
+use serde_json::{Value, json};
+use test_support::http_client;
+use tokio::time::sleep;
 use uuid::Uuid;
 
 use super::faults::lock;
-use crate::stack::PENDING_AMOUNT;
+use crate::stack::LONG_PENDING_AMOUNT;
+
+/// Above order-service's `HTTP_RESPONSE_TIMEOUT`, so that the customer sees its 503.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -20,17 +29,29 @@ pub enum OrderAction {
     Cancel,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct Newest {
     pub amount: i64,
-    /// `None` until order-service has responded.
+    /// `None` until order-service has accepted the order.
     pub id: Option<Uuid>,
+    /// Of the latest request, which places the order or cancels it.
+    pub progress: Progress,
     key: Uuid,
 }
 
-/// Clients that retry until they get a response.
+#[derive(Debug, Clone)]
+pub enum Progress {
+    UnderWay,
+    /// What order-service did with the previous attempt.
+    Retrying(String),
+    Refused(String),
+    Accepted,
+}
+
+/// Customers who repeat a request until order-service accepts or refuses it.
 pub struct Shop {
-    clients: Clients,
+    http: reqwest::Client,
+    url: String,
     accepted: Mutex<BTreeSet<Uuid>>,
     newest: Mutex<Option<Newest>>,
 }
@@ -38,7 +59,8 @@ pub struct Shop {
 impl Shop {
     pub fn new(orders: &Service) -> Self {
         Self {
-            clients: Clients::new(vec![orders.url("/orders")]),
+            http: http_client(),
+            url: orders.url("/orders"),
             accepted: Mutex::default(),
             newest: Mutex::default(),
         }
@@ -49,16 +71,16 @@ impl Shop {
     }
 
     pub fn newest(&self) -> Option<Newest> {
-        *lock(&self.newest)
+        lock(&self.newest).clone()
     }
 
     /// Runs the action in the background.
     pub fn serve(self: &Arc<Self>, action: OrderAction) {
         match action {
             OrderAction::One => self.order(fastrand::i64(10..1_000) * 100),
-            // The sandbox declines amounts that end in 13.
+            // The gateway declines amounts that end in 13.
             OrderAction::Declined => self.order(fastrand::i64(10..1_000) * 100 + 13),
-            OrderAction::Pending => self.order(PENDING_AMOUNT),
+            OrderAction::Pending => self.order(LONG_PENDING_AMOUNT),
             OrderAction::Hundred => {
                 (0..100).for_each(|_| self.order(fastrand::i64(10..1_000) * 100))
             }
@@ -72,28 +94,74 @@ impl Shop {
         *lock(&self.newest) = Some(Newest {
             amount,
             id: None,
+            progress: Progress::UnderWay,
             key,
         });
+        let total = json!({"amount": amount, "currency": "EUR"});
+        let body = json!({"customer_id": Uuid::new_v4(), "total": total});
         tokio::spawn(async move {
-            // The UI shows a failed order without an id.
-            let Ok(id) = shop.clients.order(key, Uuid::new_v4(), amount, 0).await else {
-                return;
+            // Every attempt has the same key, so a lost response cannot cause a second order.
+            let request = || {
+                let request = shop.http.post(&shop.url).json(&body);
+                request.header("Idempotency-Key", key.to_string())
             };
-            lock(&shop.accepted).insert(id);
-            if let Some(newest) = lock(&shop.newest)
-                .as_mut()
-                .filter(|newest| newest.key == key)
-            {
-                newest.id = Some(id);
-            }
+            shop.send(key, request).await;
         });
     }
 
     fn cancel(self: &Arc<Self>) {
-        let Some(id) = self.newest().and_then(|newest| newest.id) else {
+        let Some(Newest {
+            id: Some(id), key, ..
+        }) = self.newest()
+        else {
             return;
         };
+        self.update(key, |newest| newest.progress = Progress::UnderWay);
         let shop = Arc::clone(self);
-        tokio::spawn(async move { shop.clients.cancel(id, 0).await });
+        let url = format!("{}/{id}/cancel", self.url);
+        tokio::spawn(async move { shop.send(key, || shop.http.post(&url)).await });
     }
+
+    /// Sends a request about the order with this `key`, until the outcome is known.
+    async fn send(&self, key: Uuid, request: impl Fn() -> reqwest::RequestBuilder) {
+        loop {
+            let reason = match read(request()).await {
+                Err(_) => "does not respond".to_owned(),
+                Ok((status, _)) if status.is_server_error() => format!("responds with {status}"),
+                Ok((status, body)) => return self.finish(key, status, &body),
+            };
+            self.update(key, |newest| newest.progress = Progress::Retrying(reason));
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    fn finish(&self, key: Uuid, status: StatusCode, body: &Value) {
+        let Ok(id) = Uuid::deserialize(&body["id"]) else {
+            let reason = body["detail"]
+                .as_str()
+                .unwrap_or(status.as_str())
+                .to_owned();
+            return self.update(key, |newest| newest.progress = Progress::Refused(reason));
+        };
+        lock(&self.accepted).insert(id);
+        self.update(key, |newest| {
+            newest.id = Some(id);
+            newest.progress = Progress::Accepted;
+        });
+    }
+
+    /// Does nothing if a newer order has been placed since the one with this `key`.
+    fn update(&self, key: Uuid, change: impl FnOnce(&mut Newest)) {
+        if let Some(newest) = lock(&self.newest)
+            .as_mut()
+            .filter(|newest| newest.key == key)
+        {
+            change(newest);
+        }
+    }
+}
+
+async fn read(request: reqwest::RequestBuilder) -> reqwest::Result<(StatusCode, Value)> {
+    let response = request.timeout(REQUEST_TIMEOUT).send().await?;
+    Ok((response.status(), response.json().await?))
 }

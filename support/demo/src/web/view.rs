@@ -5,33 +5,23 @@ use std::time::Duration;
 
 use e2e_tests::Tally;
 use maud::{Markup, html};
-use outboxctl::web::{Stage, StageState, Ui, event_link, pipeline};
-use outboxctl::{Component, Step, Timeline};
+use outboxctl::web::pipeline;
 use strum::VariantArray;
+use tokio::time::timeout;
 
-use super::faults::{Fault, FaultState, Faults};
-use super::shop::Newest;
-use super::{Demo, mistakes};
+use super::faults::{Fault, Switches};
+use super::figures::Effects;
+use super::journey::Journey;
+use super::shop::{Newest, Progress};
+use super::{Demo, stations, tour};
+use crate::stack::LONG_PENDING_TIME;
 
-const BROKER_TIMEOUT: Duration = Duration::from_millis(300);
+const DATABASE_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub async fn render(ui: Ui, demo: Arc<Demo>) -> anyhow::Result<Markup> {
+/// Waits for nothing that a switch can break, because a slow page is refreshed less often.
+pub async fn render(demo: Arc<Demo>) -> anyhow::Result<Markup> {
     let newest = demo.shop.newest();
-    let backlog = Backlog::read(&ui).await?;
-    let (timeline, status) = match newest.and_then(|newest| newest.id) {
-        Some(id) => {
-            let status: Option<String> =
-                sqlx::query_scalar("SELECT status FROM orders WHERE id = $1")
-                    .bind(id)
-                    .fetch_optional(&demo.databases[0])
-                    .await?;
-            (
-                Timeline::correlated(&ui.services(), ui.broker(), &id.to_string()).await?,
-                status,
-            )
-        }
-        None => (Timeline::default(), None),
-    };
+    let path = path(&demo, newest.as_ref()).await;
     Ok(html! {
         link rel="stylesheet" href="/try.css";
         script src="/try.js" defer {}
@@ -50,205 +40,156 @@ pub async fn render(ui: Ui, demo: Arc<Demo>) -> anyhow::Result<Markup> {
                 "Place an order. Then break something with the switches below, and place more orders. No order is lost, and none is paid twice."
             }
         }
-        (buttons(newest))
-        (verdict(&demo.tally.borrow()))
-        section {
-            (heading(newest, status.as_deref(), &timeline))
-            (pipeline(&stages(&timeline, &backlog)))
-        }
-        (switches(&demo.faults))
-        (mistakes::list())
+        (buttons(newest.as_ref()))
+        (verdict(demo.figures.tally().as_ref()))
+        section.path { (path) }
+        (switches(&demo.faults.switches(), &demo.figures.effects()))
+        (tour::list())
     })
 }
 
-fn buttons(newest: Option<Newest>) -> Markup {
+fn buttons(newest: Option<&Newest>) -> Markup {
     let can_cancel = newest.is_some_and(|newest| newest.id.is_some());
     html! {
         form.buttons method="post" action="/order" {
             button.first name="order" value="one" { "Place an order" }
             button name="order" value="hundred" { "A hundred orders" }
             button name="order" value="declined" { "One that the gateway declines" }
-            button name="order" value="pending" { "One that stays pending" }
+            button name="order" value="pending" { "One that stays pending for " (LONG_PENDING_TIME.as_secs()) " s" }
             button name="order" value="cancel" disabled[!can_cancel] { "Cancel the newest" }
         }
     }
 }
 
-fn verdict(tally: &Tally) -> Markup {
-    let Tally {
-        orders,
-        in_flight,
-        lost,
-        charged_twice,
-        out_of_order,
-    } = *tally;
+fn verdict(tally: Option<&Tally>) -> Markup {
     let figures = [
-        ("orders", orders, false),
-        ("in flight", in_flight, false),
-        ("lost", lost, true),
-        ("paid twice", charged_twice, true),
-        ("out of order", out_of_order, true),
+        ("orders", tally.map(|tally| tally.orders), false),
+        ("in flight", tally.map(|tally| tally.in_flight), false),
+        ("lost", tally.map(|tally| tally.lost), true),
+        ("paid twice", tally.map(|tally| tally.charged_twice), true),
+        ("out of order", tally.map(|tally| tally.out_of_order), true),
     ];
     html! {
         dl.tally {
             @for (name, count, must_be_zero) in figures {
-                div.good[must_be_zero && count == 0].bad[must_be_zero && count > 0] { dt { (name) } dd { (count) } }
+                div.good[must_be_zero && count == Some(0)].bad[must_be_zero && count > Some(0)] {
+                    dt { (name) }
+                    dd { @if let Some(count) = count { (count) } @else { "unknown" } }
+                }
             }
         }
     }
 }
 
-fn heading(newest: Option<Newest>, status: Option<&str>, timeline: &Timeline) -> Markup {
-    let Some(Newest { amount, id, .. }) = newest else {
-        return html! { h2 { "The path of an order" } };
-    };
-    let time = |component, owner| find(timeline, component, owner).and_then(|step| step.at);
-    let times =
-        time(Component::Outbox, "order-service").zip(time(Component::Inbox, "order-service"));
-    let took = times.map(|(placed, completed)| (completed - placed).whole_milliseconds());
+/// The stations of the newest order, and those of its cancellation.
+async fn path(demo: &Demo, newest: Option<&Newest>) -> Markup {
+    let mut journey = Journey::default();
+    if let Some(id) = newest.and_then(|newest| newest.id) {
+        let read = Journey::read(&demo.databases, &demo.gateway, id);
+        let Ok(Ok(read)) = timeout(DATABASE_TIMEOUT, read).await else {
+            return html! { h2 { "The newest order: unknown, because its databases cannot be read" } };
+        };
+        journey = read;
+    }
+    html! {
+        @if let Some(newest) = newest {
+            (heading(newest, &journey))
+            (progress(newest))
+        } @else {
+            h2 { "The path of an order" }
+        }
+        div #charge { (pipeline(&stations::of_charge(&journey, &demo.figures.backlog()))) }
+        @if journey.cancelled.is_some() {
+            h2 { "Its cancellation" }
+            div #refund { (pipeline(&stations::of_cancellation(&journey))) }
+        }
+    }
+}
+
+fn heading(Newest { amount, id, .. }: &Newest, journey: &Journey) -> Markup {
+    let completed_at = journey.outcome.as_ref().and_then(|event| event.applied_at);
+    let took = completed_at
+        .zip(journey.created.as_ref())
+        .map(|(completed_at, created)| completed_at - created.saved_at)
+        .filter(|_| matches!(&*journey.status, "paid" | "declined"));
     html! {
         h2 {
             "The newest order: " (amount / 100) "." (format!("{:02}", amount % 100)) " EUR, "
-            @match (id, status) {
-                (Some(id), Some(status)) => {
-                    b { (status) } " "
-                    @if let Some(took) = took.filter(|_| matches!(status, "paid" | "declined")) { span.quiet { "after " (took) " ms " } }
-                    a href={ "/timeline?of=" (id) } { "every step" }
-                }
-                _ => { b { "order-service does not respond, and the customer tries again" } }
+            @if let Some(id) = id {
+                b { (journey.status) } " "
+                @if let Some(took) = took { span.quiet { "after " (took.whole_milliseconds()) " ms " } }
+                a href={ "/timeline?of=" (id) } { "every step" }
+            } @else {
+                b { "not accepted yet" }
             }
         }
     }
 }
 
-fn find<'a>(timeline: &'a Timeline, component: Component, owner: &str) -> Option<&'a Step> {
-    timeline
-        .steps
-        .iter()
-        .find(|step| (step.component, &*step.owner) == (component, owner))
-}
-
-#[derive(Default)]
-struct Backlog {
-    outbox: [i64; 2],
-    inbox: [u64; 2],
-}
-
-impl Backlog {
-    /// Of the pair, which comes first.
-    async fn read(ui: &Ui) -> anyhow::Result<Self> {
-        let mut backlog = Self::default();
-        for (number, service) in ui.services().into_iter().take(2).enumerate() {
-            let status =
-                outboxctl::ServiceStatus::load(service, ui.broker(), BROKER_TIMEOUT).await?;
-            backlog.outbox[number] = status.database.states.values().sum();
-            let consumers = status
-                .broker
-                .stream
-                .iter()
-                .flat_map(|stream| &stream.consumers);
-            backlog.inbox[number] = consumers
-                .map(|consumer| consumer.pending + consumer.ack_pending)
-                .sum();
+/// What has become of the customer's latest request.
+fn progress(newest: &Newest) -> Markup {
+    let request = if newest.id.is_some() {
+        "cancellation"
+    } else {
+        "order"
+    };
+    html! {
+        p.progress role="status" {
+            @match &newest.progress {
+                Progress::UnderWay => { "The " (request) " is on its way to order-service." }
+                Progress::Retrying(reason) => span.waits { "order-service " (reason) ", so the customer sends the " (request) " again." },
+                Progress::Refused(reason) => span.error { "order-service has refused the " (request) ": " (reason) "." },
+                Progress::Accepted => {}
+            }
         }
-        Ok(backlog)
     }
 }
 
-/// The newest order's progress, with the backlog at each stage.
-fn stages(timeline: &Timeline, backlog: &Backlog) -> Vec<Stage> {
-    let find = |component, owner| find(timeline, component, owner);
-    let waits = |count: u64| (count > 0).then(|| html! { b.waits { (count) " waiting" } });
-    let way = [
-        (
-            "Order saved",
-            "together with its message, in the outbox of order-service",
-            find(Component::Outbox, "order-service"),
-            None,
-        ),
-        (
-            "Event published",
-            "by the relay, which retries until the broker has stored the message",
-            find(Component::Stream, "ORDERS"),
-            waits(backlog.outbox[0] as u64),
-        ),
-        (
-            "Charged",
-            "by the gateway, once for each message",
-            find(Component::External, "payment gateway"),
-            waits(backlog.inbox[0]),
-        ),
-        (
-            "Payment saved",
-            "and the message recorded in the inbox of payment-service, so that a duplicate changes nothing",
-            find(Component::Inbox, "payment-service"),
-            None,
-        ),
-        (
-            "Result published",
-            "by the relay of payment-service, which has an outbox of its own",
-            find(Component::Stream, "PAYMENTS"),
-            waits(backlog.outbox[1] as u64),
-        ),
-        (
-            "Order updated",
-            "when order-service has the result in its inbox",
-            find(Component::Inbox, "order-service"),
-            waits(backlog.inbox[1]),
-        ),
-    ];
-    let started_at = way[0].2.and_then(|step| step.at);
-    let reached = way.iter().rposition(|(.., step, _)| step.is_some());
-    let stages = way
-        .into_iter()
-        .enumerate()
-        .map(|(number, (name, meaning, step, waits))| {
-            let after = step
-                .and_then(|step| step.at)
-                .zip(started_at)
-                .map(|(at, started_at)| (at - started_at).as_seconds_f64());
-            let id = step.and_then(|step: &Step| step.event_id).map(event_link);
-            Stage {
-                name: name.to_owned(),
-                figure: match after {
-                    Some(seconds @ ..1.0) => {
-                        html! { b { (format!("+{:.0}", seconds * 1e3)) } " ms" }
-                    }
-                    Some(seconds) => html! { b { (format!("+{seconds:.1}")) } " s" },
-                    None => html! { b { "–" } },
-                },
-                details: [Some(html! { (meaning) }), id, waits]
-                    .into_iter()
-                    .flatten()
-                    .collect(),
-                state: match reached {
-                    Some(reached) if number <= reached => StageState::Healthy,
-                    Some(reached) if number == reached + 1 => StageState::Waiting,
-                    _ => StageState::Pending,
-                },
-            }
-        });
-    stages.collect()
-}
-
-fn switches(faults: &Faults) -> Markup {
-    let states = faults.states();
+fn switches(switches: &Switches, effects: &Effects) -> Markup {
     html! {
         h2 { "Break it" }
-        form.switches method="post" action="/fault" {
+        // The number makes each request change the page, which ends the `aria-busy` of try.js.
+        div.switches data-requests=(switches.requests) {
             @for &fault in Fault::VARIANTS {
-                @let state = states.get(&fault);
                 @let (name, meaning) = fault.describe();
-                button name="fault" value=(fault) role=[fault.lasts().then_some("switch")]
-                    aria-checked=[fault.lasts().then_some(state == Some(&FaultState::On))]
-                    disabled[state == Some(&FaultState::Switching)] {
-                    b { (name) @if state == Some(&FaultState::Done) { " · done" } }
-                    @match state {
-                        Some(FaultState::Failed(reason)) => span.error { (reason) },
-                        _ => span { (meaning) },
+                @let is_on = switches.on.contains(&fault);
+                @let obstacle = switches.obstacle(fault);
+                form id=(fault) method="post" action={ "/fault?fault=" (fault) "&on=" (!is_on) } {
+                    button role=[fault.lasts().then_some("switch")]
+                        aria-checked=[fault.lasts().then_some(is_on)]
+                        aria-busy=(switches.switching.contains(&fault))
+                        disabled[obstacle.is_some()] {
+                        b { (name) }
+                        span { (meaning) }
+                    }
+                    p role="status" {
+                        @match (obstacle, &switches.failure) {
+                            (Some(advice), _) => (advice),
+                            (None, Some((failed, reason))) if *failed == fault => span.error { "That has failed: " (reason) },
+                            _ => (effect(fault, switches, effects)),
+                        }
                     }
                 }
             }
+        }
+    }
+}
+
+/// The evidence for the faults that would otherwise pass unseen.
+fn effect(fault: Fault, switches: &Switches, effects: &Effects) -> Markup {
+    html! {
+        @match fault {
+            Fault::RollBackBroker if effects.republished > 0 => {
+                "Lost messages that the relays have published again: " b { (effects.republished) }
+            }
+            Fault::DeliverAgain => @if let Some(sent) = switches.delivered_again {
+                "Messages sent again: " b { (sent) } ". Duplicates that the inboxes have ignored so far: " b { (effects.duplicates) }
+            },
+            Fault::SendPoison => @if let Some(newest) = effects.dead_letters.last() {
+                "Set aside: " b { (effects.dead_letters.len()) } ". "
+                a href={ "/dead-letters/" (newest) } { "Open the newest dead letter" }
+            },
+            _ => {}
         }
     }
 }
