@@ -1,4 +1,4 @@
-//! Clients that retry across instances under one idempotency key, for the nemesis and `cargo dev`.
+//! Clients that retry across instances under one idempotency key.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};

@@ -19,7 +19,6 @@ mod tally;
 pub use api::{Api, Money, Order, Payment};
 pub use auditor::{Auditor, Verdict};
 pub use checker::{Checker, Counts};
-pub use clients::Clients;
 pub use gateway::{Call, MockGateway, Reply};
 pub use ledger::LedgerCharge;
 pub use localstripe::LocalStripe;
