@@ -4,7 +4,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use reqwest::header::{HeaderMap, RETRY_AFTER};
+use reqwest::header::{HeaderMap, HeaderValue, RETRY_AFTER};
 use reqwest::{Method, RequestBuilder, StatusCode, Url};
 use serde::de::DeserializeOwned;
 use service_kit::StartError;
@@ -29,6 +29,10 @@ pub struct Client {
 
 impl Client {
     pub fn new(config: &GatewayConfig) -> Result<Self, StartError> {
+        if let Some(Err(_)) = config.api_key.as_deref().map(HeaderValue::from_str) {
+            let problem = "must be one line, without control characters";
+            return Err(StartError::setting(API_KEY_SETTING, problem));
+        }
         let mut http = reqwest::Client::builder()
             .timeout(config.timeout)
             .redirect(reqwest::redirect::Policy::none());
@@ -178,6 +182,26 @@ fn transport_error(error: &reqwest::Error) -> GatewayError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_api_key_may_end_in_a_line_end_but_must_be_one_line() {
+        let client = |key: &str| {
+            let config = GatewayConfig {
+                url: "http://127.0.0.1:1".to_owned(),
+                api_key: Some(key.to_owned()),
+                webhook_secret: None,
+                timeout: PAGE_TIMEOUT,
+            };
+            Client::new(&config.read_files()?)
+        };
+        let request = client("key\n").unwrap().request(Method::GET, &[], &[]);
+        assert_eq!(
+            request.build().unwrap().headers()["authorization"],
+            "Bearer key"
+        );
+        let error = client("old\nnew").err().unwrap().to_string();
+        assert!(error.starts_with("GATEWAY_API_KEY: "), "{error}");
+    }
 
     #[test]
     fn retry_after_is_a_number_of_seconds_or_a_date_in_the_future() {
