@@ -668,6 +668,7 @@ CREATE UNIQUE INDEX dead_letters_one_per_message
     ON dead_letters (consumer, stream, stream_sequence) WHERE event_id IS NULL;
 
 CREATE INDEX dead_letters_of_aggregate ON dead_letters (aggregate_id, aggregate_sequence);
+CREATE INDEX dead_letters_of_event ON dead_letters (event_id);
 
 -- The next three functions carry planner settings for the reason that part 2 gives. The inbox must
 -- not change those of a handler's whole transaction, because your own statements run there too.
@@ -1177,3 +1178,11 @@ CREATE TABLE operator_actions (
 );
 
 CREATE INDEX operator_actions_newest ON operator_actions (started_at);
+
+-- Finds the actions on an event or an aggregate, by its id or its key.
+CREATE INDEX operator_actions_subjects ON operator_actions USING gin ((
+    jsonb_path_query_array(details, '$.*.aggregate_id')
+    || jsonb_path_query_array(details, '$.*.event_id')
+    || jsonb_path_query_array(details, '$.event_ids[*]')
+    || CASE command WHEN 'replay' THEN jsonb_path_query_array(details, '$.request.*[*]') ELSE '[]' END
+));

@@ -82,17 +82,13 @@ impl ConnectionArgs {
     }
 
     fn connect(&self, setting: &str, url: &str) -> Result<Operator, Error> {
-        let user = ["SUDO_USER", "USER", "LOGNAME"]
-            .iter()
-            .find_map(|name| std::env::var(name).ok().filter(|user| !user.is_empty()));
-        Ok(connect(
-            setting,
-            url,
-            self.operator
-                .as_deref()
-                .or(user.as_deref())
-                .unwrap_or("unknown"),
-        )?)
+        let users = ["SUDO_USER", "USER", "LOGNAME"].map(|name| std::env::var(name).ok());
+        // A blank name counts as none, because the audit log would then not say who has acted.
+        let name = std::iter::once(&self.operator)
+            .chain(&users)
+            .filter_map(|name| name.as_deref().map(str::trim))
+            .find(|name| !name.is_empty());
+        Ok(connect(setting, url, name.unwrap_or("unknown"))?)
     }
 }
 

@@ -36,6 +36,20 @@ pub fn escape_line(text: impl Display) -> String {
         .replace('\t', "\\t")
 }
 
+/// Quotes `text` for a command that an operator pastes into a shell. Publishers choose types and
+/// keys, so they may contain anything.
+pub fn shell_word(text: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
+    if text.chars().all(is_plain) {
+        return text.to_owned();
+    }
+    // Between plain quotes, the escape that we print for such a character would be another key.
+    if escape_line(text) != text {
+        return format!("$'{}'", text.as_bytes().escape_ascii());
+    }
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
 /// The strings and numbers of a serialized row, by name.
 pub fn fields(row: &impl serde::Serialize) -> Vec<(String, String)> {
     let Ok(Value::Object(fields)) = serde_json::to_value(row) else {

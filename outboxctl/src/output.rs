@@ -7,11 +7,15 @@ use std::process::ExitCode;
 use anstyle::{AnsiColor, Style};
 use outbox_core::admin::{DryRun, Impact};
 use serde::Serialize;
-use serde_json::json;
+use textwrap::WordSeparator;
+use textwrap::core::Word;
 
 use crate::format::{escape, escape_line, fields, time};
 
 const WIDTH: usize = 80;
+const EXCERPT_ROWS: usize = 100;
+/// How the commands begin that a message may end with.
+const COMMANDS: [&str; 2] = ["outboxctl ", "nats consumer "];
 const BOLD: Style = Style::new().bold();
 const GREEN: Style = AnsiColor::Green.on_default();
 const YELLOW: Style = AnsiColor::Yellow.on_default();
@@ -24,6 +28,14 @@ pub struct Output {
     text: String,
     is_dry_run: bool,
     has_problem: bool,
+    is_cut_short: bool,
+}
+
+#[derive(Serialize)]
+struct Change<'a, T> {
+    what: &'a str,
+    dry_run: bool,
+    result: &'a T,
 }
 
 impl Output {
@@ -41,7 +53,22 @@ impl Output {
         let is_dry_run = dry_run == DryRun::Yes;
         Self {
             is_dry_run,
-            ..Self::new(&json!({"what": command, "dry_run": is_dry_run, "result": result}))
+            ..Self::new(&Change {
+                what: command,
+                dry_run: is_dry_run,
+                result,
+            })
+        }
+    }
+
+    /// The output of a list. `rows` must have been read with a limit of `limit + 1`, so that a row
+    /// too many shows that there are more. That row is removed.
+    pub fn list(rows: &mut Vec<impl Serialize>, limit: i64) -> Self {
+        let is_cut_short = rows.len() as i64 > limit;
+        rows.truncate(limit as usize);
+        Self {
+            is_cut_short,
+            ..Self::new(rows)
         }
     }
 
@@ -122,6 +149,16 @@ impl Output {
         }
     }
 
+    /// A table of the first rows that a change affects. Thousands of rows would push the count off
+    /// the screen, and their table needs several times the memory of the change itself.
+    pub fn excerpt<T>(&mut self, rows: &[T], table: impl FnOnce(&mut Self, &[T])) {
+        let (shown, others) = rows.split_at(rows.len().min(EXCERPT_ROWS));
+        table(self, shown);
+        if !others.is_empty() {
+            self.line(format!("and {} more, which --json lists", others.len()));
+        }
+    }
+
     pub fn impact(&mut self, impact: &Impact) {
         let rows = impact
             .types
@@ -147,6 +184,7 @@ impl Output {
             .initial_indent(prefix)
             .subsequent_indent(&indent)
             .break_words(false)
+            .word_separator(WordSeparator::Custom(words))
             .word_splitter(textwrap::WordSplitter::NoHyphenation);
         self.text += &format!(
             "{style}{}{style:#}\n",
@@ -158,6 +196,14 @@ impl Output {
     pub fn print(mut self, as_json: bool) -> ExitCode {
         if self.is_dry_run {
             self.warning("Nothing was changed. Add --yes to apply.");
+        }
+        if self.is_cut_short {
+            const NOTICE: &str = "There are more. Raise --limit to see them, or add a filter.";
+            // The JSON is a plain array, which has no place for the notice.
+            if as_json {
+                log(NOTICE);
+            }
+            self.warning(NOTICE);
         }
         let result = if as_json {
             write!(io::stdout(), "{}", self.json)
@@ -172,6 +218,15 @@ impl Output {
             _ => ExitCode::from(u8::from(self.has_problem)),
         }
     }
+}
+
+/// Splits a line into words, but keeps the command at its end in one piece. A shell would run the
+/// first line of a wrapped command without the arguments on the second.
+fn words(line: &str) -> Box<dyn Iterator<Item = Word<'_>> + '_> {
+    let start = COMMANDS.iter().filter_map(|name| line.find(name)).min();
+    let (prose, command) = line.split_at(start.unwrap_or(line.len()));
+    let words = WordSeparator::AsciiSpace.find_words(prose);
+    Box::new(words.chain(start.map(|_| Word::from(command))))
 }
 
 pub struct Row {

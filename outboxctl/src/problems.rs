@@ -2,7 +2,7 @@
 
 use outbox_core::admin::{ConsumerStatus, Gap, Incident, ParkedCount, Status, Unhandled};
 
-use crate::format::{counted, duration, events, url};
+use crate::format::{counted, duration, events, shell_word, url};
 
 /// A backlog without progress for this long is a stall.
 pub const STALL_SECONDS: f64 = 10.0;
@@ -103,15 +103,15 @@ pub fn problems<'a>(
             last_sequence,
             ..
         } = incident;
-        let advice = match &**kind {
-            "stream_purged" => "outboxctl republish repairs it, but first see",
-            "messages_missed" => "run outboxctl republish, or if you have, see",
-            _ => "see",
+        let repair = match &**kind {
+            "stream_purged" => ", and then repair it: outboxctl republish",
+            "messages_missed" => ", or if you have not tried it yet: outboxctl republish",
+            _ => "",
         };
         let count = events(incident.events);
         add(
             format!(
-                "{kind}: {count} of {stream}, sequences {first_sequence} to {last_sequence}; {advice} docs/runbook.md#{kind}"
+                "{kind}: {count} of {stream}, sequences {first_sequence} to {last_sequence}; see docs/runbook.md#{kind}{repair}"
             ),
             format!("#incidents-{service}"),
         );
@@ -247,17 +247,6 @@ fn describe_unhandled(unhandled: &Unhandled) -> String {
         shell_word(event_type),
         shell_word(consumer)
     )
-}
-
-/// Publishers choose types and keys, and an operator pastes the command into a shell.
-fn shell_word(text: &str) -> String {
-    if text
-        .chars()
-        .all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c))
-    {
-        return text.to_owned();
-    }
-    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 fn describe_parked(parked: &ParkedCount) -> Option<String> {

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use outbox_core::Broker;
-use outbox_core::admin::{self, EventRow, InboxState, Operator, OperatorError, ServiceHistory};
+use outbox_core::admin::{
+    self, EventAction, EventRow, InboxState, InboxTable, Operator, OperatorError, ServiceHistory,
+    Subject,
+};
 use outbox_core::telemetry::error_chain;
 use serde::Serialize;
 use time::OffsetDateTime;
@@ -21,6 +24,7 @@ pub enum Component {
     Outbox,
     Stream,
     Relay,
+    Operator,
 }
 
 /// One entry of a timeline.
@@ -30,11 +34,35 @@ pub struct Step {
     /// By the component's clock; `None` if the step is pending.
     pub at: Option<OffsetDateTime>,
     pub component: Component,
-    /// The service, stream, subscription or third party.
+    /// The service, stream, subscription, third party or operator.
     pub owner: String,
     pub description: String,
     pub event_id: Option<Uuid>,
     pub needs_operator: bool,
+}
+
+/// An event that has not taken effect, and why.
+#[derive(Debug)]
+pub struct Wait {
+    /// The service whose database has the event.
+    pub service: String,
+    pub event_type: String,
+    /// Continues a sentence that begins with the event's type.
+    pub reason: String,
+    /// `None` if no attempt is planned.
+    pub next_attempt_at: Option<String>,
+    pub repair: Option<Repair>,
+}
+
+/// What an operator can do about a [`Wait`]. A discard is never proposed, because it loses the event.
+#[derive(Debug)]
+pub enum Repair {
+    Requeue(Uuid),
+    Retry {
+        table: InboxTable,
+        id: Uuid,
+        subscription: String,
+    },
 }
 
 /// The stored rows and messages, and the steps that they imply.
@@ -47,6 +75,8 @@ pub struct Timeline {
     pub broker_error: Option<String>,
     #[serde(skip)]
     pub steps: Vec<Step>,
+    #[serde(skip)]
+    pub waits: Vec<Wait>,
 }
 
 #[derive(Debug, Serialize)]
@@ -72,14 +102,8 @@ impl Timeline {
         broker: &Broker,
         subject: &str,
     ) -> Result<Self, OperatorError> {
-        Self::load(
-            operators,
-            broker,
-            subject,
-            &find(operators, subject).await?,
-            Duration::from_secs(60),
-        )
-        .await
+        let subject = Subject::find(operators, subject).await?;
+        Self::load(operators, broker, &subject, Duration::from_secs(60)).await
     }
 
     /// Includes the other events of the same requests. It serves live views, so it waits only
@@ -89,23 +113,23 @@ impl Timeline {
         broker: &Broker,
         subject: &str,
     ) -> Result<Self, OperatorError> {
-        let ids = admin::with_correlated(operators, find(operators, subject).await?).await?;
-        Self::load(operators, broker, subject, &ids, Duration::from_secs(1)).await
+        let subject = Subject::find(operators, subject).await?;
+        let subject = subject.with_correlated(operators).await?;
+        Self::load(operators, broker, &subject, Duration::from_secs(1)).await
     }
 
     async fn load(
         operators: &[&Operator],
         broker: &Broker,
-        subject: &str,
-        ids: &[Uuid],
+        subject: &Subject,
         broker_timeout: Duration,
     ) -> Result<Self, OperatorError> {
         let mut timeline = Self::default();
         for operator in operators {
-            let history = admin::history(operator, subject, ids)
+            let history = admin::history(operator, subject)
                 .await
                 .map_err(|error| operator.context(error))?;
-            for step in admin::external_steps(operator, ids)
+            for step in admin::external_steps(operator, &subject.ids)
                 .await
                 .map_err(|error| operator.context(error))?
             {
@@ -125,7 +149,7 @@ impl Timeline {
             {
                 let result = timeout(
                     broker_timeout,
-                    timeline.add_messages(operator, broker, &history.outbox),
+                    timeline.add_messages(operator, broker, &history),
                 )
                 .await;
                 timeline.broker_error = result
@@ -148,6 +172,23 @@ impl Timeline {
                     .iter()
                     .map(|record| inbox_step(record, &timeline.databases)),
             );
+            let actions = history.actions.iter();
+            timeline
+                .steps
+                .extend(actions.map(|action| action_step(action, &timeline.databases)));
+            let service = &history.service;
+            timeline.waits.extend(
+                history
+                    .outbox
+                    .iter()
+                    .filter_map(|event| outbox_wait(event, service)),
+            );
+            timeline.waits.extend(
+                history
+                    .inbox
+                    .iter()
+                    .filter_map(|record| inbox_wait(record, service)),
+            );
         }
         timeline
             .steps
@@ -159,11 +200,11 @@ impl Timeline {
         &mut self,
         operator: &Operator,
         broker: &Broker,
-        events: &[EventRow],
+        history: &ServiceHistory,
     ) -> Result<(), OperatorError> {
         broker.connected().await?;
         let stream = admin::stream_status(broker, &operator.source().await?.name).await?;
-        for event in events {
+        for event in &history.outbox {
             let Some(outbox_core::nats::StoredMessage {
                 sequence,
                 stored_at,
@@ -186,6 +227,21 @@ impl Timeline {
                     },
                 })
                 .collect();
+            // A consumer with a filter may never acknowledge this sequence, but then it runs dry.
+            let behind = stream
+                .consumers
+                .iter()
+                .filter(|consumer| consumer.delivered_up_to < sequence && consumer.pending > 0);
+            self.waits.extend(behind.map(|consumer| Wait {
+                service: history.service.clone(),
+                event_type: event.event_type.clone(),
+                reason: format!(
+                    "is in the stream, where {} has not reached it",
+                    consumer.name
+                ),
+                next_attempt_at: None,
+                repair: None,
+            }));
             self.messages.push(Message {
                 event_id: event.event_id,
                 stream: stream.name.clone(),
@@ -225,16 +281,118 @@ impl Step {
     }
 }
 
-async fn find(operators: &[&Operator], subject: &str) -> Result<Vec<Uuid>, OperatorError> {
-    let mut ids = Vec::new();
-    for operator in operators {
-        ids.extend(
-            admin::find(operator, subject)
-                .await
-                .map_err(|error| operator.context(error))?,
-        );
-    }
-    Ok(ids)
+/// The event without its message, and without `next_attempt_at` unless the relay waits for that time.
+/// The column keeps its last value, which an operator would take for the consumer's next attempt.
+pub fn event_fields(event: &EventRow) -> serde_json::Value {
+    let mut fields = serde_json::json!(EventRow {
+        headers: None,
+        payload: None,
+        ..event.clone()
+    });
+    fields["next_attempt_at"] = next_publication(event).into();
+    fields
+}
+
+/// An event is also `scheduled` if only an earlier one has failed, and then has no time of its own.
+fn next_publication(event: &EventRow) -> Option<&str> {
+    (event.state == "scheduled" && parse(&event.next_attempt_at) > Some(OffsetDateTime::now_utc()))
+        .then_some(&event.next_attempt_at)
+}
+
+fn outbox_wait(event: &EventRow, service: &str) -> Option<Wait> {
+    let next_attempt_at = next_publication(event).map(str::to_owned);
+    let cause = match &*event.state {
+        "published" => return None,
+        "failed" => "an operator, because the relay has given up",
+        "blocked" => "an earlier event of its aggregate, which has failed",
+        "leased" => "the relay that has claimed it",
+        "scheduled" if next_attempt_at.is_some() => "its next attempt",
+        "scheduled" => "an earlier event of its aggregate",
+        _ => "a relay",
+    };
+    let error = event.last_error.as_ref();
+    let error = error.map(|error| format!(" ({error})")).unwrap_or_default();
+    Some(Wait {
+        service: service.to_owned(),
+        event_type: event.event_type.clone(),
+        reason: format!("is not published, and waits for {cause}{error}"),
+        next_attempt_at,
+        repair: (event.state == "failed").then_some(Repair::Requeue(event.event_id)),
+    })
+}
+
+fn inbox_wait(record: &InboxState, service: &str) -> Option<Wait> {
+    let InboxState { consumer, .. } = record;
+    let (place, cause, retry) = match (record.dead_letter_id, &record.waits_for) {
+        (Some(id), _) => (
+            "a dead letter",
+            "an operator",
+            Some((InboxTable::DeadLetters, id)),
+        ),
+        (None, Some(cause)) => {
+            // A retry only brings the next attempt forward, so it cannot help an event without one.
+            let id = record.event_id.filter(|_| record.next_attempt_at.is_some());
+            ("parked", &**cause, id.map(|id| (InboxTable::Parked, id)))
+        }
+        (None, None) => return None,
+    };
+    let detail = record.reason.as_deref().unwrap_or_default();
+    Some(Wait {
+        service: service.to_owned(),
+        event_type: record
+            .event_type
+            .as_deref()
+            .unwrap_or("A message")
+            .to_owned(),
+        reason: format!("is {place} in {consumer}, and waits for {cause} ({detail})"),
+        next_attempt_at: record.next_attempt_at.clone(),
+        repair: retry.map(|(table, id)| Repair::Retry {
+            table,
+            id,
+            subscription: consumer.clone(),
+        }),
+    })
+}
+
+fn action_step(action: &EventAction, databases: &[ServiceHistory]) -> Step {
+    let verb = match &*action.command {
+        "dead-letters discard" | "parked discard" => "discarded",
+        "dead-letters retry" | "parked retry" => "retried",
+        "timeouts cancel" => "cancelled the timeout",
+        "requeue" => "requeued",
+        "release" => "released",
+        "replay" => "replayed",
+        "erase" => "erased",
+        other => other,
+    };
+    let event_type = action
+        .event_type
+        .as_deref()
+        .or(type_of(action.event_id, databases));
+    let unnamed = if action.event_id.is_some() {
+        "the event"
+    } else {
+        "the events"
+    };
+    let place = action.consumer.as_ref().map(|name| format!(" in {name}"));
+    Step::new(
+        parse(&action.at),
+        Component::Operator,
+        &action.operator,
+        format!(
+            "{verb} {}{}",
+            event_type.unwrap_or(unnamed),
+            place.unwrap_or_default()
+        ),
+        action.event_id,
+    )
+}
+
+/// Only the outbox has the type of a processed or a requeued event.
+fn type_of(event_id: Option<Uuid>, databases: &[ServiceHistory]) -> Option<&str> {
+    let mut events = databases.iter().flat_map(|history| &history.outbox);
+    let event = events.find(|event| Some(event.event_id) == event_id)?;
+    Some(&event.event_type)
 }
 
 fn outbox_steps(event: &EventRow, service: &str) -> [Step; 2] {
@@ -277,15 +435,10 @@ fn outbox_steps(event: &EventRow, service: &str) -> [Step; 2] {
 }
 
 fn inbox_step(record: &InboxState, databases: &[ServiceHistory]) -> Step {
-    // Only the outbox has the type of a processed event.
-    let event = databases
-        .iter()
-        .flat_map(|history| &history.outbox)
-        .find(|event| Some(event.event_id) == record.event_id);
     let event_type = record
         .event_type
         .as_deref()
-        .or(event.map(|event| &*event.event_type))
+        .or(type_of(record.event_id, databases))
         .unwrap_or("event");
     let description = match &record.reason {
         Some(reason) if record.state == "processed" => format!("{event_type} skipped, {reason}"),

@@ -20,17 +20,20 @@ use serde::Serialize;
 use serde_json::json;
 use sqlx::postgres::PgArguments;
 use sqlx::query::Query;
-use sqlx::{Postgres, Row};
+use sqlx::{FromRow, Postgres, Row};
+use time::OffsetDateTime;
 use uuid::Uuid;
 
 use super::action::record;
+use super::audit::losses::aggregate::{PublishedEvent, first_missing};
 use super::error::OperatorError;
 use super::operator::{DryRun, Operator, TimeBound};
 use super::stream_messages::scan_headers;
 use super::stream_status::stream_status;
 use crate::db::Timestamp;
-use crate::event::{AggregateId, Envelope};
+use crate::event::{AggregateId, Envelope, StreamSpec};
 use crate::nats::broker::{Broker, BrokerError};
+use crate::nats::stream::max_age;
 
 /// The number of copies that were erased, or would be.
 #[derive(Debug, Default, Serialize)]
@@ -69,6 +72,7 @@ impl Target<'_> {
 /// Fails with [`OperatorError::Refused`] if the stream denies deletes, and while the aggregate has
 /// unfinished work: an event that is in flight, parked or a dead letter, or a timeout. For example,
 /// if we erased an `OrderCancelled` that is still parked, the customer would never get the refund.
+/// For the same reason, it refuses while an inbox lacks an event that it should get.
 pub async fn erase(
     producer: &Operator,
     services: &[Operator],
@@ -126,6 +130,19 @@ pub async fn erase(
             .map_err(|error| service.context(error))?;
     }
     let erased_at = producer.at(TimeBound::Ago(Duration::ZERO)).await?;
+    let copies = Copies {
+        in_outbox: target
+            .query(PUBLISHED)
+            .try_map(|row| PublishedEvent::from_row(&row))
+            .fetch_all(&producer.db)
+            .await?,
+        in_stream: messages.iter().map(|(.., id)| *id).collect(),
+        expired_before: max_age(&stream)
+            .try_into()
+            .ok()
+            .and_then(|age| erased_at.checked_sub(age)),
+    };
+    ensure_received(services, broker, &spec, aggregate, &copies, &unchecked).await?;
 
     let mut erased = Erased {
         messages: messages.len(),
@@ -217,6 +234,65 @@ async fn ensure_consumed(
         }
     }
     Ok(unchecked)
+}
+
+/// The copies of the aggregate's events from which an inbox could still get them.
+struct Copies {
+    in_outbox: Vec<PublishedEvent>,
+    in_stream: BTreeSet<Uuid>,
+    /// The stream rightly lacks the events that were published before this time.
+    expired_before: Option<OffsetDateTime>,
+}
+
+/// Fails if an inbox lacks an event that it should get. [`ensure_consumed`] cannot tell, because a
+/// consumer has nothing left to do when the stream has lost the event's message.
+///
+/// The inboxes of the `unchecked` consumers cannot be read, so for them a lost message is enough.
+async fn ensure_received(
+    services: &[Operator],
+    broker: &Broker,
+    outbox: &StreamSpec,
+    aggregate: &AggregateId,
+    copies: &Copies,
+    unchecked: &[String],
+) -> Result<(), OperatorError> {
+    let Copies {
+        in_outbox,
+        in_stream,
+        expired_before,
+    } = copies;
+    let refuse = |who: &str, event: &PublishedEvent, advice: &str| {
+        OperatorError::Refused(format!(
+            "{who} lacks {}, sequence {}: {advice}publish it again, and erase when it has taken effect: outboxctl replay {} --yes",
+            event.event_type, event.aggregate_sequence, event.event_id
+        ))
+    };
+    let mut checked = Vec::new();
+    for service in services {
+        let subscriptions = first_missing(service, broker, outbox, aggregate, in_outbox, in_stream)
+            .await
+            .map_err(|error| service.context(error))?;
+        for (name, missing) in subscriptions {
+            if let Some(event) = missing {
+                return Err(refuse(&format!("the inbox of {name}"), event, ""));
+            }
+            checked.push(name);
+        }
+    }
+    // A stream that has lost its messages may have lost its consumers too, so an empty list is no proof.
+    let are_all_checked =
+        !checked.is_empty() && unchecked.iter().all(|name| checked.contains(name));
+    let lost = in_outbox.iter().find(|event| {
+        !in_stream.contains(&event.event_id) && Some(event.published_at.0) >= *expired_before
+    });
+    match lost {
+        Some(event) if !are_all_checked => Err(refuse(
+            &format!("the stream {}", outbox.name),
+            event,
+            "name the database of every subscriber, or else ",
+        )),
+        _ => Ok(()),
+    }
 }
 
 async fn checkpoint(service: &Operator, stream: &str, reader: &str) -> sqlx::Result<Option<u64>> {
@@ -328,6 +404,13 @@ FROM outbox_events event
 LEFT JOIN outbox_deliveries USING (event_id)
 LEFT JOIN recovered_events USING (event_id)
 WHERE event.aggregate_type = $2 AND event.aggregate_id = $3";
+
+const PUBLISHED: &str = "
+SELECT event_id, event_type, event.aggregate_sequence, event.created_at, published_at
+FROM outbox_events event
+JOIN outbox_deliveries USING (event_id)
+WHERE event.aggregate_type = $2 AND event.aggregate_id = $3 AND event.aggregate_sequence <= $4 AND published_at IS NOT NULL
+ORDER BY event.aggregate_sequence";
 
 const DELETE_EVENTS: &str = "
 WITH events AS (

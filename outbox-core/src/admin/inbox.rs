@@ -6,20 +6,11 @@ use sqlx::postgres::PgRow;
 use uuid::Uuid;
 
 use super::error::OperatorError;
+use super::names::is_inbox_aggregate;
 use super::operator::Operator;
 use super::selection::Selection;
 use crate::db::column;
 use crate::event::WireMessage;
-
-/// The names by which an operator can select the aggregate of a parked event or a dead letter, such
-/// as `42` and `order/42`. An unordered subscription stores `unordered:<event id>` as the aggregate
-/// type, so the third name takes the real type from the message's header.
-macro_rules! aggregate_names {
-    () => {
-        "aggregate_id, aggregate_type || '/' || aggregate_id, (headers ->> 'ce-aggregatetype') || '/' || aggregate_id"
-    };
-}
-pub(super) use aggregate_names;
 
 /// Where a subscription keeps an event that it has not applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
@@ -48,6 +39,10 @@ pub struct InboxEvent {
     pub source: Option<String>,
     pub event_type: Option<String>,
     pub aggregate_type: Option<String>,
+    /// The type that the publisher gave the aggregate. For a timeout, and in an unordered
+    /// subscription, `aggregate_type` is `unordered:<event id>` instead.
+    #[serde(skip)]
+    pub published_aggregate_type: Option<String>,
     pub aggregate_id: Option<String>,
     pub aggregate_sequence: Option<i64>,
     pub stream: Option<String>,
@@ -121,12 +116,12 @@ where
     } else {
         DEAD_LETTERS
     };
-    let aggregate_names = aggregate_names!();
+    let is_aggregate = is_inbox_aggregate!("ARRAY[$2::text]");
     let sql = format!(
         "SELECT {COLUMNS}{columns}
          FROM ({rows}) queue
          WHERE ($1::uuid[] IS NULL OR id = ANY ($1) OR event_id = ANY ($1))
-           AND ($2::text IS NULL OR $2 IN ({aggregate_names}))
+           AND ($2::text IS NULL OR {is_aggregate})
            AND ($3::text IS NULL OR event_type = $3)
            AND ($4::timestamptz IS NULL OR at >= $4)
            AND ($5::timestamptz IS NULL OR at < $5)
@@ -202,7 +197,8 @@ pub(super) async fn waiting_behind(
 const COLUMNS: &str = "
 id, dead_letter_id, consumer, event_id, source, event_type, aggregate_type, aggregate_id, aggregate_sequence, stream,
 stream_sequence, subject, error AS reason, attempts, to_json(at) #>> '{}' AS since,
-to_json(next_attempt_at) #>> '{}' AS next_attempt_at";
+to_json(next_attempt_at) #>> '{}' AS next_attempt_at,
+coalesce(CASE WHEN aggregate_type LIKE 'unordered:%' THEN headers ->> 'ce-aggregatetype' END, aggregate_type) AS published_aggregate_type";
 
 const DEAD_LETTERS: &str = "
 SELECT *, dead_letter_id AS id, dead_at AS at, reason AS error, NULL::timestamptz AS next_attempt_at

@@ -7,6 +7,7 @@ use sqlx::types::Json;
 use uuid::Uuid;
 
 use super::error::OperatorError;
+use super::names::is_outbox_aggregate;
 use super::operator::Operator;
 use super::selection::{Selection, selected};
 use crate::outbox::states::with_states;
@@ -115,8 +116,10 @@ pub(crate) use event_columns;
 /// all events are published, and the index on `published_at` yields the newest of those, while a
 /// single `ORDER BY` would have to sort the whole outbox.
 const LIST: &str = concat!(
-    "WITH unpublished AS (",
-    with_states!("outbox_deliveries WHERE published_at IS NULL"),
+    "WITH backlog AS (SELECT * FROM outbox_deliveries delivery WHERE published_at IS NULL AND ($2::text IS NULL OR ",
+    is_outbox_aggregate!("delivery"),
+    ")), unpublished AS (",
+    with_states!("backlog"),
     ") (SELECT delivery.state, event.created_at AS appended_at, ",
     event_columns!(),
     selected!("unpublished", "($6::text IS NULL OR delivery.state = $6)"),

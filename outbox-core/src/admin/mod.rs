@@ -15,6 +15,7 @@ mod impact;
 mod inbox;
 mod incidents;
 mod list;
+mod names;
 mod operator;
 mod published;
 mod purge;
@@ -35,13 +36,14 @@ pub use audit::{
 };
 pub use erase::{Erased, erase};
 pub use error::OperatorError;
-pub use history::{InboxState, SequenceRow, ServiceHistory, find, history, with_correlated};
+pub use history::{EventAction, InboxState, SequenceRow, ServiceHistory, Subject, history};
 pub use hooks::{ExternalStep, external_steps};
 pub use ignore::{IgnoredType, ignore};
 pub use impact::{Impact, TypeImpact};
 pub use inbox::{InboxEvent, InboxFilter, InboxMessage, InboxTable, inbox_events, inbox_messages};
 pub use incidents::{Incident, IncidentReport, LostChanges, incidents, resolve_incidents};
 pub use list::{EventRow, Filter, State, list};
+pub use names::{full_name, is_known, stored_spelling};
 pub use operator::{DryRun, Operator, TimeBound};
 pub use published::{not_in_outbox, not_published, published};
 pub use purge::{purge, purgeable};
@@ -59,7 +61,6 @@ pub use stream_messages::message_of;
 pub use stream_status::{ConsumerStatus, StreamStatus, consumer_status, stream_status};
 pub use timeouts::{
     CancelledTimeouts, ScheduledTimeout, TimeoutFilter, cancel_timeouts, scheduled_timeouts,
-    timeouts_of,
 };
 
 pub use crate::recovery::incidents::IncidentKind;

@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, HashMap};
 use futures::TryStreamExt;
 use serde::Serialize;
 use serde_json::json;
-use sqlx::{AssertSqlSafe, FromRow};
+use sqlx::{AssertSqlSafe, FromRow, PgConnection};
 
 use super::action;
 use super::error::OperatorError;
@@ -29,13 +29,14 @@ pub struct Rebuild {
     pub events: usize,
     /// True if a handler calls another system. The rebuild repeats that call for each event.
     pub has_external_calls: bool,
-    /// The other subscriptions that project to one of `tables`. The rebuild deletes their rows too,
-    /// and those come back only with a rebuild of their own.
+    /// The other subscriptions that project to one of `tables`. They are rebuilt too, because the
+    /// rebuild cannot tell their rows from the others.
     pub shared_with: Vec<String>,
 }
 
 #[derive(FromRow)]
 struct Projection {
+    consumer: String,
     stream: String,
     filter: String,
     is_ordered: bool,
@@ -49,36 +50,109 @@ type History = HashMap<(String, AggregateId), BTreeSet<i64>>;
 /// Starts the rebuild of a subscription that [projects to
 /// tables](crate::Subscription::projecting_to). The tables are incomplete until the service has
 /// applied the whole stream again. While they are being emptied, the service's other consumers wait
-/// too.
+/// too. Every subscription that shares a table with it is rebuilt in the same transaction.
 ///
-/// Fails with [`OperatorError::Refused`] if the stream lacks events that were not erased, and
-/// during a deploy that changes the subscription.
+/// Fails with [`OperatorError::Refused`] if a stream lacks events that were not erased, if a foreign
+/// key would carry the deletion to another table, and during a deploy that changes a subscription.
 pub async fn rebuild(
     operator: &Operator,
     broker: &Broker,
     subscription: &str,
     dry_run: DryRun,
 ) -> Result<Rebuild, OperatorError> {
-    let db = &operator.db;
-    let refuse = |reason| Err(OperatorError::Refused(reason));
-    let projection =
-        sqlx::query_as("SELECT * FROM inbox_subscriptions WHERE consumer = $1").bind(subscription);
-    let mut releases: Vec<Projection> = projection.fetch_all(db).await?;
-    let Some(projection) = releases.pop() else {
-        return refuse(format!("this service has no subscription {subscription}"));
+    let projections = sharing_tables(operator, subscription).await?;
+    let mut plan = Rebuild {
+        tables: Vec::new(),
+        events: 0,
+        has_external_calls: projections.iter().any(|it| it.has_external_calls),
+        shared_with: Vec::new(),
     };
-    // A second row means that two releases are running. An instance of the old release would apply
-    // some of the events with its old handlers, and leave the new release's tables incomplete.
-    if !releases.is_empty() {
-        return refuse(format!(
-            "two releases declare {subscription} differently: try again when only one has run for a minute"
-        ));
+    let mut refills = Vec::new();
+    for projection in &projections {
+        let refill = plan_refill(operator, broker, projection).await?;
+        plan.events += refill.events;
+        refills.push(refill);
+        for table in &projection.projection_tables {
+            if !plan.tables.contains(table) {
+                plan.tables.push(table.clone());
+            }
+        }
+        if projection.consumer != subscription {
+            plan.shared_with.push(projection.consumer.clone());
+        }
     }
-    if projection.projection_tables.is_empty() {
-        return refuse(format!(
-            "{subscription} is not a projection: declare its tables with Subscription::projecting_to"
-        ));
+    let dependent: Option<(String, String)> = sqlx::query_as(DEPENDENT_TABLE)
+        .bind(&plan.tables)
+        .fetch_optional(&operator.db)
+        .await?;
+    if let Some((table, key)) = dependent {
+        return Err(OperatorError::Refused(format!(
+            "the foreign key {key} would change or delete rows of {table}, which the rebuild does not fill again"
+        )));
     }
+    if dry_run == DryRun::No {
+        reset(operator, &plan.tables, &refills).await?;
+    }
+    Ok(plan)
+}
+
+/// Returns the projection `subscription`, followed by those that share a table with it, or with one
+/// another.
+async fn sharing_tables(
+    operator: &Operator,
+    subscription: &str,
+) -> Result<Vec<Projection>, OperatorError> {
+    let refuse = |reason| Err(OperatorError::Refused(reason));
+    let mut others: Vec<Projection> = sqlx::query_as(PROJECTIONS).fetch_all(&operator.db).await?;
+    let mut found: Vec<Projection> = Vec::new();
+    let mut next = Some(subscription.to_owned());
+    while let Some(name) = next {
+        let mut releases = Vec::from_iter(others.extract_if(.., |it| it.consumer == name));
+        let Some(projection) = releases.pop() else {
+            return refuse(format!("this service has no subscription {name}"));
+        };
+        // A second row means that two releases are running. An instance of the old release would
+        // apply some of the events with its old handlers, and leave the new tables incomplete.
+        if !releases.is_empty() {
+            return refuse(format!(
+                "two releases declare {name} differently: try again when only one has run for a minute"
+            ));
+        }
+        if projection.projection_tables.is_empty() {
+            return refuse(format!(
+                "{name} is not a projection: declare its tables with Subscription::projecting_to"
+            ));
+        }
+        found.push(projection);
+        let is_emptied = |table| found.iter().any(|it| it.projection_tables.contains(table));
+        next = others
+            .iter()
+            .find(|other| other.projection_tables.iter().any(is_emptied))
+            .map(|other| other.consumer.clone());
+    }
+    Ok(found)
+}
+
+/// What the service must apply again for one subscription.
+struct Refill<'a> {
+    subscription: &'a str,
+    first_message: i64,
+    events: usize,
+}
+
+/// Fails unless the stream has every event of the projection.
+async fn plan_refill<'a>(
+    operator: &Operator,
+    broker: &Broker,
+    projection: &'a Projection,
+) -> Result<Refill<'a>, OperatorError> {
+    let db = &operator.db;
+    let subscription = &projection.consumer;
+    let refuse = |reason| {
+        Err(OperatorError::Refused(format!(
+            "the history is gone: {reason}, so {subscription} cannot fill its tables again"
+        )))
+    };
     // Read the inbox first and the stream second. The service goes on working meanwhile, so in the
     // other order the inbox could have a new event that the stream would seem to have lost.
     let applied: Vec<(String, String, String, i64, i64)> = sqlx::query_as(APPLIED)
@@ -98,11 +172,11 @@ pub async fn rebuild(
         .await?;
     if is_missing || (first > 1 && applied.is_empty()) {
         return refuse(format!(
-            "the history is gone: stream {} begins at message {first}",
+            "stream {} begins at message {first}",
             projection.stream
         ));
     }
-    let history = read_history(broker, &projection, first..=state.last_sequence).await?;
+    let history = read_history(broker, projection, first..=state.last_sequence).await?;
     let applied: HashMap<_, _> = applied
         .into_iter()
         .map(|(source, kind, key, erased, last)| {
@@ -117,43 +191,35 @@ pub async fn rebuild(
         if let Some(missing) = (erased + 1..=last).find(|sequence| !found.contains(sequence)) {
             let AggregateId { kind, key } = &aggregate.1;
             return refuse(format!(
-                "the history is gone: stream {} lacks event {missing} of {kind} {key}",
+                "stream {} lacks event {missing} of {kind} {key}",
                 projection.stream
             ));
         }
     }
-
-    let Projection {
-        projection_tables: tables,
-        has_external_calls,
-        ..
-    } = projection;
-    let shared_with = sqlx::query_scalar(SHARED_WITH)
-        .bind(subscription)
-        .bind(&tables)
-        .fetch_all(db)
-        .await?;
-    let plan = Rebuild {
-        tables,
+    Ok(Refill {
+        subscription,
+        first_message: first as i64,
         events: history.values().map(BTreeSet::len).sum(),
-        has_external_calls,
-        shared_with,
-    };
-    if dry_run == DryRun::No {
-        reset(operator, subscription, &plan, first as i64).await?;
-    }
-    Ok(plan)
+    })
 }
 
 const APPLIED: &str = "SELECT source, aggregate_type, aggregate_id, erased_sequence, last_sequence FROM inbox_sequences WHERE consumer = $1";
 const IS_MISSING: &str = "SELECT EXISTS (SELECT FROM data_loss_incidents WHERE kind = 'messages_missed' AND $1 = ANY (subscriptions) AND resolved_at IS NULL)";
 
-/// The subscriptions other than $1 that project to one of the tables $2. `to_regclass` finds that
-/// `totals` and `public.totals` are the same table.
-const SHARED_WITH: &str = "
-    SELECT DISTINCT consumer FROM inbox_subscriptions, unnest(projection_tables) AS theirs, unnest($2::text[]) AS ours
-    WHERE consumer <> $1 AND to_regclass(theirs) = to_regclass(ours)
+/// `to_regclass` gives `totals` and `public.totals` the same name.
+const PROJECTIONS: &str = "
+    SELECT consumer, stream, filter, is_ordered, has_external_calls,
+           ARRAY(SELECT coalesce(to_regclass(name)::text, name) FROM unnest(projection_tables) name) AS projection_tables
+    FROM inbox_subscriptions
     ORDER BY consumer";
+
+/// Finds a table outside $1 that a deletion from $1 reaches, by `ON DELETE CASCADE`, `SET NULL` or
+/// `SET DEFAULT`.
+const DEPENDENT_TABLE: &str = "
+    SELECT conrelid::regclass::text, conname::text FROM pg_constraint
+    WHERE contype = 'f' AND confdeltype IN ('c', 'n', 'd') AND conparentid = 0
+      AND confrelid::regclass::text = ANY ($1) AND conrelid::regclass::text <> ALL ($1)
+    LIMIT 1";
 
 async fn read_history(
     broker: &Broker,
@@ -179,12 +245,7 @@ async fn read_history(
     Ok(history)
 }
 
-async fn reset(
-    operator: &Operator,
-    subscription: &str,
-    plan: &Rebuild,
-    first: i64,
-) -> sqlx::Result<()> {
+async fn reset(operator: &Operator, tables: &[String], refills: &[Refill<'_>]) -> sqlx::Result<()> {
     let mut tx = operator.db.begin().await?;
     // Every handler's transaction writes this table first. So the lock waits for the running
     // handlers and holds new ones back, and none can write to a projection that is half emptied.
@@ -196,7 +257,7 @@ async fn reset(
     sqlx::raw_sql("SET LOCAL row_security = off")
         .execute(&mut *tx)
         .await?;
-    for table in &plan.tables {
+    for table in tables {
         let quoted: String = sqlx::query_scalar("SELECT $1::regclass::text")
             .bind(table)
             .fetch_one(&mut *tx)
@@ -205,6 +266,16 @@ async fn reset(
             .execute(&mut *tx)
             .await?;
     }
+    for refill in refills {
+        rewind_inbox(&mut tx, refill).await?;
+        let details = json!({"subscription": refill.subscription, "tables": tables});
+        action::record(operator, &mut tx, "rebuild", refill.events, details).await?;
+    }
+    tx.commit().await
+}
+
+async fn rewind_inbox(tx: &mut PgConnection, refill: &Refill<'_>) -> sqlx::Result<()> {
+    let subscription = refill.subscription;
     for table in [
         "processed_events",
         "parked_events",
@@ -224,18 +295,10 @@ async fn reset(
         .await?;
     sqlx::query("INSERT INTO inbox_rebuilds VALUES ($1, DEFAULT, $2)")
         .bind(subscription)
-        .bind(first)
-        .execute(&mut *tx)
+        .bind(refill.first_message)
+        .execute(tx)
         .await?;
-    action::record(
-        operator,
-        &mut tx,
-        "rebuild",
-        plan.events,
-        json!({"subscription": subscription, "tables": plan.tables}),
-    )
-    .await?;
-    tx.commit().await
+    Ok(())
 }
 
 /// Takes each aggregate back to sequence 0, or to its last erased event, because erased events will

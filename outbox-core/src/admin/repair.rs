@@ -26,13 +26,20 @@ pub struct Repaired {
 /// Makes failed events due again, and resets their attempts to zero. The later events of their
 /// aggregates, which have waited behind them, become due too. `last_error` is kept, so you can
 /// still see why an event had failed.
+///
+/// With `error`, only the events whose last error contains that text are selected, in any case.
 pub async fn requeue(
     operator: &Operator,
     selection: &Selection,
+    error: Option<&str>,
     dry_run: DryRun,
 ) -> Result<Repaired, OperatorError> {
     let mut tx = operator.db.begin().await?;
-    let selected: Vec<(Uuid,)> = selection.query(SELECT_FAILED).fetch_all(&mut *tx).await?;
+    let selected: Vec<(Uuid,)> = selection
+        .query(SELECT_FAILED)
+        .bind(error)
+        .fetch_all(&mut *tx)
+        .await?;
     let selected: Vec<Uuid> = selected.into_iter().map(|(event_id,)| event_id).collect();
     let locked: Vec<(Uuid, bool)> = sqlx::query_as(LOCK_FAILED_AND_SUCCESSORS)
         .bind(selected)
@@ -60,8 +67,9 @@ pub async fn requeue(
             .bind(&successors)
             .execute(&mut *tx)
             .await?;
-        let details =
-            json!({"request": selection.as_json(), "result": repaired, "event_ids": failed});
+        let mut request = selection.as_json();
+        request["error"] = error.into();
+        let details = json!({"request": request, "result": repaired, "event_ids": failed});
         super::action::record(operator, &mut tx, "requeue", failed.len(), details).await?;
         tx.commit().await?;
         notify_relays(&operator.db).await?;
@@ -100,7 +108,8 @@ pub async fn release(
 
 const SELECT_FAILED: &str = concat!(
     "SELECT delivery.event_id",
-    selected!("delivery.published_at IS NULL AND delivery.failed_at IS NOT NULL")
+    selected!("delivery.published_at IS NULL AND delivery.failed_at IS NOT NULL"),
+    "AND ($6::text IS NULL OR strpos(lower(delivery.last_error), lower($6)) > 0)"
 );
 
 /// Locks the failed events $1, and the later events of their aggregates.

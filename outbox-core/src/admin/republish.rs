@@ -111,7 +111,7 @@ pub async fn republish(
                 result.unrepaired.push(format!(
                     "{name} {first} to {last}: the incident stays open, so that no later event overtakes the republished ones. \
                      When the producer has published them, and the full audit then lists no event as \"not in the inbox\", \
-                     run `outboxctl incidents resolve messages_missed --yes` on the consumer's database"
+                     run this on the consumer's database: outboxctl incidents resolve messages_missed --yes"
                 ));
             } else if dry_run == DryRun::No {
                 sqlx::query(RESOLVE)

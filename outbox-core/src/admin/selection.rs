@@ -1,5 +1,7 @@
 //! The events that an operator selects.
 
+use std::collections::HashSet;
+
 use serde_json::{Value, json};
 use sqlx::postgres::{PgArguments, PgRow};
 use sqlx::query::QueryAs;
@@ -53,6 +55,7 @@ impl Selection {
 
     /// The selected ids that are not among `found`.
     pub(crate) fn missing(&self, found: &[Uuid]) -> Vec<Uuid> {
+        let found: HashSet<&Uuid> = found.iter().collect();
         self.ids
             .iter()
             .flatten()
@@ -83,11 +86,17 @@ macro_rules! selected {
     };
     ($deliveries:literal, $state:literal) => {
         concat!(
-            concat!(" FROM ", $deliveries, " delivery JOIN outbox_events event USING (event_id) WHERE "),
+            concat!(
+                " FROM ",
+                $deliveries,
+                " delivery JOIN outbox_events event USING (event_id) WHERE "
+            ),
             $state,
             "
   AND ($1::uuid[] IS NULL OR delivery.event_id = ANY ($1))
-  AND ($2::text IS NULL OR $2 IN (event.aggregate_id, event.aggregate_type || '/' || event.aggregate_id))
+  AND ($2::text IS NULL OR ",
+            $crate::admin::names::is_outbox_aggregate!("event"),
+            ")
   AND ($3::text IS NULL OR event.event_type = $3)
   AND ($4::timestamptz IS NULL OR delivery.created_at >= $4)
   AND ($5::timestamptz IS NULL OR delivery.created_at < $5)

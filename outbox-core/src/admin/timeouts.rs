@@ -13,6 +13,7 @@ use uuid::Uuid;
 
 use super::action::record;
 use super::error::OperatorError;
+use super::names::is_timeout_aggregate;
 use super::operator::{DryRun, Operator};
 
 /// A timeout that no instance of the service has taken yet.
@@ -73,7 +74,7 @@ pub async fn scheduled_timeouts(
 
 /// Lists the timeouts of all these aggregates, each named as `type/key` or by its key alone. The
 /// timeout that is due first comes first.
-pub async fn timeouts_of(
+pub(super) async fn timeouts_of(
     operator: &Operator,
     aggregates: &[String],
 ) -> Result<Vec<ScheduledTimeout>, OperatorError> {
@@ -127,11 +128,15 @@ macro_rules! columns {
 /// PostgreSQL checks this condition again on the updated row, so only one of the two wins.
 macro_rules! matching_timeouts {
     () => {
-        " FROM inbox_timeouts
+        concat!(
+            " FROM inbox_timeouts
           WHERE payload IS NOT NULL AND NOT is_started
             AND ($1::uuid[] IS NULL OR event_id = ANY ($1))
-            AND ($2::text IS NULL OR $2 IN (key, (headers ->> 'ce-aggregatetype') || '/' || key))
+            AND ($2::text IS NULL OR ",
+            is_timeout_aggregate!("ARRAY[$2::text]"),
+            ")
             AND ($3::text IS NULL OR event_type = $3) "
+        )
     };
 }
 
@@ -146,9 +151,9 @@ const OF_AGGREGATES: &str = concat!(
     "SELECT",
     columns!(),
     "FROM inbox_timeouts
-     WHERE payload IS NOT NULL AND NOT is_started
-       AND (key = ANY ($1) OR (headers ->> 'ce-aggregatetype') || '/' || key = ANY ($1))
-     ORDER BY inbox_timeouts.due_at, event_id"
+     WHERE payload IS NOT NULL AND NOT is_started AND ",
+    is_timeout_aggregate!("$1::text[]"),
+    " ORDER BY inbox_timeouts.due_at, event_id"
 );
 
 const DELETE: &str = concat!("DELETE", matching_timeouts!(), "RETURNING", columns!());

@@ -1,6 +1,6 @@
 //! Arguments that several commands share.
 
-use outbox_core::admin::{DryRun, Operator, OperatorError, Selection, TimeBound};
+use outbox_core::admin::{self, DryRun, Operator, OperatorError, Selection, TimeBound};
 use service_kit::config::duration;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -57,11 +57,36 @@ impl Selector {
         };
         Ok(Selection {
             ids: (!self.ids.is_empty()).then_some(self.ids),
-            aggregate: self.aggregate,
+            aggregate: stored_aggregate(operator, self.aggregate).await?,
             event_type: self.event_type,
             since: resolve(self.since).await?,
             until: resolve(self.until).await?,
         })
+    }
+}
+
+/// Returns the value of `--aggregate` as the database spells it.
+pub async fn stored_aggregate(
+    operator: &Operator,
+    typed: Option<String>,
+) -> Result<Option<String>, OperatorError> {
+    match typed {
+        Some(typed) => admin::full_name(&[operator], &typed).await.map(Some),
+        None => Ok(None),
+    }
+}
+
+#[derive(clap::Args)]
+pub struct Limit {
+    /// Maximum number of rows to list.
+    #[arg(long, default_value_t = 50, value_parser = 1..)]
+    pub limit: i64,
+}
+
+impl Limit {
+    /// How many rows to read for [`Output::list`](crate::output::Output::list).
+    pub fn plus_one(&self) -> i64 {
+        self.limit.saturating_add(1)
     }
 }
 
@@ -73,9 +98,9 @@ fn parse_time(text: &str) -> Result<TimeBound, String> {
     if let Ok(time) = OffsetDateTime::parse(text, &Rfc3339) {
         return Ok(TimeBound::At(time));
     }
-    duration(text)
-        .map(TimeBound::Ago)
-        .map_err(|_| "must be a time such as 2026-01-31T12:00:00Z, or an age such as 2h".to_owned())
+    duration(text).map(TimeBound::Ago).map_err(|_| {
+        "must be a time such as 2026-01-31T12:00:00Z, or an age such as 30m, 2h or 7d".to_owned()
+    })
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use outbox_core::admin::{self, Operator, OperatorError};
 use outbox_core::{AggregateId, Broker};
 
 use super::args::Confirm;
+use crate::format::shell_word;
 use crate::output::Output;
 
 /// Erase an aggregate's events from the outbox, the stream and the inboxes.
@@ -28,9 +29,12 @@ impl EraseArgs {
         services: Vec<Operator>,
         broker: &Broker,
     ) -> Result<Output, OperatorError> {
+        let databases = Vec::from_iter(&services);
+        let prefix = format!("{}/", self.kind);
+        let name = admin::stored_spelling(&databases, &format!("{prefix}{}", self.key)).await?;
         let aggregate = AggregateId {
+            key: name.strip_prefix(&prefix).unwrap_or(&self.key).to_owned(),
             kind: self.kind,
-            key: self.key,
         };
         let erased = admin::erase(
             operator,
@@ -41,15 +45,17 @@ impl EraseArgs {
         )
         .await?;
         let mut output = Output::change("erase", self.confirm.dry_run(), &erased);
-        output.summary(
-            "erase",
-            "erased",
-            format!("these copies of {}/{}:", aggregate.kind, aggregate.key),
-        );
+        output.summary("erase", "erased", format!("these copies of {name}:"));
         output.fields(&erased);
         if erased.outbox_events + erased.messages == 0 {
-            output
-                .warning("Neither the outbox nor the stream has an event of this aggregate. Check the aggregate's type with outboxctl show KEY.");
+            if admin::is_known(&databases, &name).await? {
+                output.line("Neither the outbox nor the stream has an event of it any more.");
+            } else {
+                output.problem(format!(
+                    "no database knows {name}, so check its type and its key: outboxctl show {}",
+                    shell_word(&aggregate.key)
+                ));
+            }
         }
         for name in erased.unchecked {
             output.problem(format!(

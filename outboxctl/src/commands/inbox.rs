@@ -9,7 +9,7 @@ use outbox_core::admin::{
 use serde_json::json;
 use uuid::Uuid;
 
-use super::args::{Confirm, Selector, parse_id};
+use super::args::{Confirm, Limit, Selector, parse_id};
 use super::progress::Progress;
 use crate::format::{age, counted};
 use crate::output::{Output, Row, optional};
@@ -20,9 +20,8 @@ pub enum InboxCommand {
     List {
         #[command(flatten)]
         filter: FilterArgs,
-        /// Maximum number of events to list.
-        #[arg(long, value_parser = 1..)]
-        limit: Option<i64>,
+        #[command(flatten)]
+        limit: Limit,
         /// Show every field.
         #[arg(long)]
         wide: bool,
@@ -91,13 +90,13 @@ impl InboxCommand {
                 limit,
                 wide,
             } => {
-                let events = admin::inbox_events(
+                let mut events = admin::inbox_events(
                     operator,
                     inbox_table,
-                    &filter.resolve(operator, limit).await?,
+                    &filter.resolve(operator, Some(limit.plus_one())).await?,
                 )
                 .await?;
-                let mut output = Output::new(&events);
+                let mut output = Output::list(&mut events, limit.limit);
                 table(&mut output, &events, wide);
                 if events.is_empty() {
                     output.line(format!("no {}s", noun(inbox_table)));
@@ -174,14 +173,15 @@ async fn resolve(
         Resolution::Retry => output.summary("retry", "retrying", count),
         Resolution::Discard => output.summary("discard", "discarded", count),
     }
-    table(&mut output, &result.resolved, false);
+    let brief = |output: &mut Output, events: &[InboxEvent]| table(output, events, false);
+    output.excerpt(&result.resolved, brief);
     if !result.waiting.is_empty() {
         output.line("");
         output.heading(format!(
             "{} behind them will follow:",
             counted(result.waiting.len() as i64, "parked event")
         ));
-        table(&mut output, &result.waiting, false);
+        output.excerpt(&result.waiting, brief);
     }
     for (aggregate, first, last) in result.skipped {
         output.warning(format!(
@@ -217,7 +217,7 @@ fn table(output: &mut Output, events: &[InboxEvent], wide: bool) {
         }
         let [name, kind, key] = [
             &event.event_type,
-            &event.aggregate_type,
+            &event.published_aggregate_type,
             &event.aggregate_id,
         ]
         .map(optional);

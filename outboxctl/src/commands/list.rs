@@ -3,7 +3,7 @@
 use outbox_core::admin::{self, Operator, OperatorError};
 use strum::VariantNames;
 
-use super::args::Selector;
+use super::args::{Limit, Selector};
 use crate::format::{age, counted};
 use crate::output::{Output, Row};
 
@@ -18,9 +18,8 @@ pub struct ListArgs {
     /// Select events whose last error contains this text.
     #[arg(long, value_name = "TEXT")]
     error: Option<String>,
-    /// Maximum number of events to list.
-    #[arg(long, default_value_t = 50, value_parser = 1..)]
-    limit: i64,
+    #[command(flatten)]
+    limit: Limit,
     /// Show every field.
     #[arg(long)]
     wide: bool,
@@ -32,10 +31,10 @@ impl ListArgs {
             selection: self.selector.resolve(operator).await?,
             state: self.state.and_then(|state| state.parse().ok()),
             error: self.error,
-            limit: self.limit,
+            limit: self.limit.plus_one(),
         };
-        let events = admin::list(operator, &filter).await?;
-        let mut output = Output::new(&events);
+        let mut events = admin::list(operator, &filter).await?;
+        let mut output = Output::list(&mut events, self.limit.limit);
         let rows = events.iter().map(|event| {
             let row = Row::new(&[
                 &event.event_id,
@@ -58,8 +57,6 @@ impl ListArgs {
         output.table(&["event", "#", "state", "age", "type"], rows);
         if events.is_empty() {
             output.line("no such event");
-        } else if events.len() as i64 == self.limit {
-            output.line("Raise --limit to see more.");
         }
         Ok(output)
     }

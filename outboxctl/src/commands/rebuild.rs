@@ -24,7 +24,7 @@ impl RebuildArgs {
         let mut output = Output::change("rebuild", self.confirm.dry_run(), &plan);
         output.summary("empty", "emptied", plan.tables.join(", "));
         output.line(format!(
-            "The service then applies {} again; see outboxctl status.",
+            "The service then applies {} again. To follow it: outboxctl status",
             events(plan.events as i64)
         ));
         if plan.has_external_calls {
@@ -34,8 +34,7 @@ impl RebuildArgs {
         }
         for other in &plan.shared_with {
             output.warning(format!(
-                "The subscription {other} also fills one of these tables, and loses its rows. \
-                 Stop the service, rebuild both subscriptions, and only then start the service."
+                "The subscription {other} fills one of these tables too, so it is rebuilt as well."
             ));
         }
         Ok(output)

@@ -21,7 +21,7 @@ impl ReleaseArgs {
         let mut output = Output::change("release", self.confirm.dry_run(), &result);
         match result.impact.total.events {
             0 => output.warning(format!(
-                "No worker {} holds a lease. See outboxctl status.",
+                "No worker {} holds a lease. To see the workers: outboxctl status",
                 self.worker
             )),
             count => output.summary("release", "released", events(count)),

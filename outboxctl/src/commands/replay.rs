@@ -65,12 +65,11 @@ impl ReplayArgs {
             );
             output.line(format!("published {} again", events(replayed.sent as i64)));
             if let Some(reason) = replayed.interrupted {
-                let after = replayed
-                    .last
-                    .or(self.after)
-                    .map(|last| format!(" with --after {last}"))
-                    .unwrap_or_default();
-                output.problem(format!("interrupted: {reason}; run it again{after}"));
+                output.problem(format!("interrupted: {reason}"));
+                match replayed.last.or(self.after) {
+                    Some(last) => output.line(format!("run it again with --after {last}")),
+                    None => output.line("run it again"),
+                }
             }
         }
         for id in refused {

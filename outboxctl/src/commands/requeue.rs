@@ -8,12 +8,15 @@ use crate::output::Output;
 
 /// Retry failed events, and unblock their aggregates.
 #[derive(clap::Args)]
-#[command(group = Selector::required(&["all_failed"]))]
+#[command(group = Selector::required(&["error", "all_failed"]))]
 pub struct RequeueArgs {
     #[command(flatten)]
     selector: Selector,
+    /// Select events whose last error contains this text.
+    #[arg(long, value_name = "TEXT", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    error: Option<String>,
     /// Select all failed events.
-    #[arg(long, conflicts_with_all = Selector::ARGS)]
+    #[arg(long, conflicts_with_all = Selector::ARGS, conflicts_with = "error")]
     all_failed: bool,
     #[command(flatten)]
     confirm: Confirm,
@@ -24,6 +27,7 @@ impl RequeueArgs {
         let result = admin::requeue(
             operator,
             &self.selector.resolve(operator).await?,
+            self.error.as_deref(),
             self.confirm.dry_run(),
         )
         .await?;

@@ -1,14 +1,17 @@
 //! `outboxctl show`.
 
 use outbox_core::Broker;
-use outbox_core::admin::{self, EventRow, Operator, OperatorError};
+use outbox_core::admin::{self, Operator, OperatorError};
 
+use crate::format::shell_word;
 use crate::output::Output;
+use crate::timeline::{Repair, Timeline, Wait, event_fields};
 
 /// Show the history of an event, an aggregate or a request.
 #[derive(clap::Args)]
 pub struct ShowArgs {
-    /// An event id, an aggregate (KEY or TYPE/KEY) or a correlation id.
+    /// An event id, an aggregate (KEY or TYPE/KEY) or a correlation id. The last eight digits of an
+    /// event id or a key will do.
     id: String,
 }
 
@@ -23,12 +26,8 @@ impl ShowArgs {
             peer.check().await?;
             operator.differs_from(peer).await?;
         }
-        let timeline = crate::timeline::Timeline::of(
-            &[&[operator], peer.as_slice()].concat(),
-            broker,
-            &self.id,
-        )
-        .await?;
+        let timeline =
+            Timeline::of(&[&[operator], peer.as_slice()].concat(), broker, &self.id).await?;
         let mut output = Output::new(&timeline);
         if timeline
             .databases
@@ -43,11 +42,7 @@ impl ShowArgs {
                     "outbox of {}: {}",
                     history.service, event.event_type
                 ));
-                output.fields(&EventRow {
-                    headers: None,
-                    payload: None,
-                    ..event.clone()
-                });
+                output.fields(&event_fields(event));
                 if let Some(message) = timeline
                     .messages
                     .iter()
@@ -83,10 +78,42 @@ impl ShowArgs {
                 output.heading(format!("position of subscription {}", sequence.consumer));
                 output.fields(sequence);
             }
+            for timeout in &history.timeouts {
+                output.heading(format!("scheduled timeout of {}", history.service));
+                output.fields(timeout);
+            }
+            for action in &history.actions {
+                output.heading(format!("action of an operator on {}", history.service));
+                output.fields(action);
+            }
+        }
+        for wait in &timeline.waits {
+            output.warning(format!("{} {}", wait.event_type, wait.reason));
+            if let Some(command) = repair_command(wait) {
+                output.line(format!(
+                    "  To repair it, with the database of {}: {command}",
+                    wait.service
+                ));
+            }
         }
         if let Some(error) = &timeline.broker_error {
             output.warning(format!("the stream is not shown: {error}"));
         }
         Ok(output)
+    }
+}
+
+/// The dry run of the repair.
+fn repair_command(wait: &Wait) -> Option<String> {
+    match wait.repair.as_ref()? {
+        Repair::Requeue(id) => Some(format!("outboxctl requeue {id}")),
+        Repair::Retry {
+            table,
+            id,
+            subscription,
+        } => Some(format!(
+            "outboxctl {table} retry {id} --subscription {}",
+            shell_word(subscription)
+        )),
     }
 }

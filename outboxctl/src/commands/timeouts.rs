@@ -3,7 +3,7 @@
 use outbox_core::admin::{self, Operator, OperatorError, ScheduledTimeout, TimeoutFilter};
 use uuid::Uuid;
 
-use super::args::{Confirm, parse_id};
+use super::args::{Confirm, Limit, parse_id, stored_aggregate};
 use crate::format::{counted, time};
 use crate::output::{Output, Row, optional};
 
@@ -13,9 +13,8 @@ pub enum TimeoutsCommand {
     List {
         #[command(flatten)]
         filter: FilterArgs,
-        /// Maximum number of timeouts to list.
-        #[arg(long, value_parser = 1..)]
-        limit: Option<i64>,
+        #[command(flatten)]
+        limit: Limit,
     },
     /// Cancel scheduled timeouts, so that their handlers never run.
     // A filter is required, so that the command cannot cancel every timeout by accident.
@@ -41,21 +40,25 @@ pub struct FilterArgs {
     event_type: Option<String>,
 }
 
-impl From<FilterArgs> for TimeoutFilter {
-    fn from(args: FilterArgs) -> Self {
-        Self {
-            ids: (!args.ids.is_empty()).then_some(args.ids),
-            aggregate: args.aggregate,
-            event_type: args.event_type,
-        }
+impl FilterArgs {
+    async fn resolve(self, operator: &Operator) -> Result<TimeoutFilter, OperatorError> {
+        Ok(TimeoutFilter {
+            ids: (!self.ids.is_empty()).then_some(self.ids),
+            aggregate: stored_aggregate(operator, self.aggregate).await?,
+            event_type: self.event_type,
+        })
     }
 }
 
 impl TimeoutsCommand {
     pub async fn run(self, operator: &Operator) -> Result<Output, OperatorError> {
         match self {
-            Self::List { filter, limit } => list(operator, &filter.into(), limit).await,
-            Self::Cancel { filter, confirm } => cancel(operator, &filter.into(), &confirm).await,
+            Self::List { filter, limit } => {
+                list(operator, &filter.resolve(operator).await?, &limit).await
+            }
+            Self::Cancel { filter, confirm } => {
+                cancel(operator, &filter.resolve(operator).await?, &confirm).await
+            }
         }
     }
 }
@@ -63,10 +66,10 @@ impl TimeoutsCommand {
 async fn list(
     operator: &Operator,
     filter: &TimeoutFilter,
-    limit: Option<i64>,
+    limit: &Limit,
 ) -> Result<Output, OperatorError> {
-    let timeouts = admin::scheduled_timeouts(operator, filter, limit).await?;
-    let mut output = Output::new(&timeouts);
+    let mut timeouts = admin::scheduled_timeouts(operator, filter, Some(limit.plus_one())).await?;
+    let mut output = Output::list(&mut timeouts, limit.limit);
     table(&mut output, &timeouts);
     if timeouts.is_empty() {
         output.line("no scheduled timeouts");
@@ -83,10 +86,10 @@ async fn cancel(
     let mut output = Output::change("timeouts cancel", confirm.dry_run(), &result);
     let count = counted(result.cancelled.len() as i64, "timeout");
     output.summary("cancel", "cancelled", count);
-    table(&mut output, &result.cancelled);
+    output.excerpt(&result.cancelled, table);
     for id in result.unknown {
         output.problem(format!(
-            "no scheduled timeout has the id {id}: if the timeout was due, look for it with outboxctl parked list and outboxctl dead-letters list"
+            "no scheduled timeout has the id {id}: if the timeout was due, it may be parked or a dead letter: outboxctl show {id}"
         ));
     }
     Ok(output)

@@ -1,7 +1,7 @@
 //! The query parameters that select events, for lists and repairs alike.
 
 use maud::{Markup, html};
-use outbox_core::admin::{InboxFilter, Operator, OperatorError, Selection, State, TimeBound};
+use outbox_core::admin::{self, InboxFilter, Operator, OperatorError, Selection, State, TimeBound};
 use serde::{Deserialize, Serialize};
 use service_kit::config::duration;
 
@@ -54,7 +54,10 @@ impl Filter {
         };
         let selection = Selection {
             ids: id.map(|id| vec![id]),
-            aggregate: given(&self.aggregate),
+            aggregate: match given(&self.aggregate) {
+                Some(typed) => Some(admin::full_name(&[operator], &typed).await?),
+                None => None,
+            },
             event_type: given(&self.r#type),
             since,
             until: None,

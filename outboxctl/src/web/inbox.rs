@@ -99,7 +99,7 @@ fn event_table(inbox_table: InboxTable, events: &[InboxEvent]) -> Markup {
             text(&event.consumer),
             text(event.event_type.as_deref().unwrap_or("malformed")),
             event
-                .aggregate_type
+                .published_aggregate_type
                 .as_ref()
                 .zip(event.aggregate_id.as_ref())
                 .map(|(kind, key)| aggregate_link(kind, key))

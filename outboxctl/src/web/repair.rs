@@ -97,6 +97,7 @@ impl Repair {
             Self::Requeue => Ok(admin::requeue(
                 operator,
                 &filter.resolve(operator).await?.selection,
+                Some(&*filter.error).filter(|text| !text.is_empty()),
                 dry_run,
             )
             .await?

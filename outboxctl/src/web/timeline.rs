@@ -3,7 +3,7 @@
 use axum::extract::{Query, State};
 use axum::response::Response;
 use maud::{Markup, html};
-use outbox_core::admin::{self, EventRow, Operator, OperatorError, ScheduledTimeout};
+use outbox_core::admin::{EventRow, Operator, OperatorError};
 use serde::Deserialize;
 
 use super::change::repair_button;
@@ -14,7 +14,7 @@ use super::filter::Filter;
 use super::repair::Repair;
 use super::{LiveRequest, Ui};
 use crate::format::{elapsed, time};
-use crate::timeline::Timeline;
+use crate::timeline::{self, Timeline, Wait, event_fields};
 
 #[derive(Debug, Clone, Deserialize)]
 pub(super) struct Params {
@@ -45,20 +45,29 @@ async fn render(ui: Ui, subject: String) -> Result<Markup, OperatorError> {
         .map(|(operator, _)| operator)
         .collect();
     let timeline = Timeline::correlated(&operators, &ui.broker, &subject).await?;
-    let timeouts = load_timeouts(&operators, &subject, &timeline).await?;
+    let has_timeouts = timeline.databases.iter().any(|it| !it.timeouts.is_empty());
+    let has_events = timeline.databases.iter().any(|it| !it.outbox.is_empty());
     Ok(html! {
         h1 { "Timeline" }
         (alerts(&errors))
         p.subject { code { (escape(&subject)) } }
-        @if timeline.steps.is_empty() && timeouts.is_empty() {
-            p { "No service knows this id. The id may be mistyped, or retention may have deleted its events." }
+        @if timeline.steps.is_empty() && !has_timeouts {
+            @if errors.is_empty() {
+                p { "No service knows this id. The id may be mistyped, or retention may have deleted its events." }
+            } @else {
+                p { "The history of this id is unknown, because a database cannot be read." }
+            }
         }
         @if !timeline.steps.is_empty() { (steps(&timeline)) }
-        @if !timeouts.is_empty() {
-            h2 { "Scheduled timeouts" }
-            (timeouts_table(&timeouts))
+        @if !timeline.waits.is_empty() {
+            h2 { "Waiting" }
+            (table(["Event", "Why", "Next attempt", "Repair"], timeline.waits.iter().map(|wait| wait_row(&ui, wait))))
         }
-        @if !timeline.steps.is_empty() {
+        @if has_timeouts {
+            h2 { "Scheduled timeouts" }
+            (timeouts_table(&timeline))
+        }
+        @if has_events {
             h2 { "Events" }
             @for history in &timeline.databases {
                 @for event in &history.outbox { (payload(&ui, &history.service, event)) }
@@ -67,44 +76,30 @@ async fn render(ui: Ui, subject: String) -> Result<Markup, OperatorError> {
     })
 }
 
-/// A scheduled timeout, with the service that has scheduled it.
-struct Timeout {
-    service: String,
-    scheduled: ScheduledTimeout,
+fn wait_row(ui: &Ui, wait: &Wait) -> [Markup; 4] {
+    let repair = match &wait.repair {
+        Some(timeline::Repair::Requeue(id)) => {
+            repair_button(ui, Repair::Requeue, &Filter::of(&wait.service, id))
+        }
+        Some(timeline::Repair::Retry { table, id, .. }) => {
+            html! { a href={ "/" (table) "/" (id) } { "Inspect and retry" } }
+        }
+        None => Markup::default(),
+    };
+    [
+        text(&wait.event_type),
+        text(format!("It {}.", wait.reason)),
+        html! { @if let Some(at) = &wait.next_attempt_at { time datetime=(at) { (time(at)) } } @else { "none planned" } },
+        repair,
+    ]
 }
 
-/// Reads the scheduled timeouts of `subject`, and of the aggregates whose events are in the timeline.
-async fn load_timeouts(
-    operators: &[&Operator],
-    subject: &str,
-    timeline: &Timeline,
-) -> Result<Vec<Timeout>, OperatorError> {
-    let mut aggregates = vec![subject.to_owned()];
-    for event in timeline
-        .databases
-        .iter()
-        .flat_map(|history| &history.outbox)
-    {
-        aggregates.push(format!("{}/{}", event.aggregate_type, event.aggregate_id));
-        // A consumer may give a new aggregate the id of the event that has caused it. A pending
-        // payment has no event of its own yet, so only this id connects its timeout to the order.
-        aggregates.push(event.event_id.to_string());
-    }
-    let mut timeouts = Vec::new();
-    for (operator, history) in std::iter::zip(operators, &timeline.databases) {
-        let found = admin::timeouts_of(operator, &aggregates)
-            .await
-            .map_err(|error| operator.context(error))?;
-        timeouts.extend(found.into_iter().map(|scheduled| Timeout {
-            service: history.service.clone(),
-            scheduled,
-        }));
-    }
-    Ok(timeouts)
-}
-
-fn timeouts_table(timeouts: &[Timeout]) -> Markup {
-    let rows = timeouts.iter().map(|Timeout { service, scheduled }| {
+fn timeouts_table(timeline: &Timeline) -> Markup {
+    let timeouts = timeline.databases.iter().flat_map(|history| {
+        let timeouts = history.timeouts.iter();
+        timeouts.map(|scheduled| (&history.service, scheduled))
+    });
+    let rows = timeouts.map(|(service, scheduled)| {
         let aggregate_type = scheduled.aggregate_type.as_deref().unwrap_or_default();
         [
             html! { time datetime=(scheduled.due_at) { (time(&scheduled.due_at)) } },
@@ -153,7 +148,7 @@ fn payload(ui: &Ui, service: &str, event: &EventRow) -> Markup {
                 b { (escape(&event.event_type)) } " " (state(&event.state)) " "
                 span.quiet { (escape(&event.aggregate_type)) " " (escape(&event.aggregate_id)) ", sequence " (event.aggregate_sequence) }
             }
-            (fields(&EventRow { headers: None, payload: None, ..event.clone() }))
+            (fields(&event_fields(event)))
             (repair_button)
             @for (name, json) in [("Headers", &event.headers), ("Payload", &event.payload)] {
                 @if let Some(json) = json { h3 { (name) } (verbatim(json.get().as_bytes())) }

@@ -310,6 +310,79 @@ async fn events_that_wait_anywhere_are_counted() {
 }
 
 #[tokio::test]
+async fn erase_refuses_until_an_event_that_the_stream_has_lost_is_in_the_inbox() {
+    futures::future::join_all([true, false].map(async |is_ordered| {
+        let mut fixture = Fixture::new().await;
+        if !is_ordered {
+            fixture.subscribe_to_type("*");
+        }
+        let key = Uuid::now_v7();
+        fixture.outbox.append(key, 1).await;
+        fixture.publish(0).await;
+        fixture.consume().await;
+        let lost = fixture.outbox.append(key, 2).await.to_string();
+        fixture.publish(0).await;
+        fixture.stream.delete_message(2).await.unwrap();
+        fixture.consume().await;
+        let producer = Ctl::of(&fixture.outbox).await;
+
+        let unchecked = "lacks ThingHappened, sequence 2: name the database";
+        producer.await_erase_refusal("thing", key, unchecked).await;
+        let producer = producer.with_peer(&fixture.consumer.url());
+        let missing = "the inbox of ledger lacks ThingHappened, sequence 2";
+        producer.await_erase_refusal("thing", key, missing).await;
+        assert_eq!(fixture.outbox.count("true").await, 2);
+
+        producer.json(&["replay", &lost, "--yes"]).await;
+        fixture.consume().await;
+        fixture.consume().await;
+        // The inbox knows the events even after retention has deleted their ids.
+        run(&fixture.inbox, "DELETE FROM processed_events").await;
+        for events in [2, 0] {
+            let erase = ["erase", "thing", &key.to_string(), "--yes"];
+            let erased = producer.json(&erase).await;
+            assert_eq!(erased["result"]["outbox_events"], events);
+        }
+    }))
+    .await;
+}
+
+#[tokio::test]
+async fn erase_does_not_wait_for_an_event_that_a_filter_or_a_late_start_leaves_out() {
+    futures::future::join_all(
+        ["filter", "widened filter", "late start"].map(async |case| {
+            let mut fixture = Fixture::new().await;
+            if case == "late start" {
+                fixture.subscription = fixture.subscription.starting_at(Start::Now);
+            } else {
+                fixture.subscribe_to_type("ThingHappened");
+            }
+            let key = Uuid::now_v7();
+            fixture.outbox.insert(key, 1..=1, "Other").await;
+            fixture.publish(0).await;
+            fixture.consume().await;
+            fixture.publish_types(&["ThingHappened"]).await;
+            fixture.consume().await;
+            fixture.consume().await;
+            if case == "widened filter" {
+                let deploy =
+                    "UPDATE inbox_subscriptions SET filter = '>', running_since = now() + '1 hour'";
+                run(&fixture.inbox, deploy).await;
+            } else {
+                fixture.stream.delete_message(1).await.unwrap();
+            }
+
+            let producer = Ctl::of(&fixture.outbox).await;
+            let producer = producer.with_peer(&fixture.consumer.url());
+            let erase = ["erase", "thing", &key.to_string(), "--yes"];
+            let erased = producer.json(&erase).await;
+            assert_eq!(erased["result"]["outbox_events"], 1, "{case}");
+        }),
+    )
+    .await;
+}
+
+#[tokio::test]
 async fn an_erasure_and_retention_are_no_loss() {
     for is_ordered in [true, false] {
         let mut fixture = Fixture::new().await;

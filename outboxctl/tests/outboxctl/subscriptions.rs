@@ -2,6 +2,7 @@
 
 use async_nats::jetstream::consumer::pull;
 use serde_json::json;
+use test_support::await_rows;
 use test_support::browser::Browser;
 use test_support::outboxctl::{Ctl, published_outbox, run_at_a_terminal};
 use test_support::rows::run;
@@ -300,7 +301,7 @@ async fn status_shows_an_unfinished_rebuild_and_an_overdue_timeout() {
     );
     let setup = "
         CREATE TABLE totals AS SELECT 1;
-        UPDATE inbox_subscriptions SET projection_tables = '{totals}', has_external_calls = true;
+        UPDATE inbox_subscriptions SET projection_tables = '{totals}', has_external_calls = true WHERE consumer = 'ledger';
         INSERT INTO inbox_timeouts VALUES ('Expired', 'key', gen_random_uuid(), now() - interval '1 minute', '{}', '')";
     test_support::things::run(&outbox.db, setup).await;
     assert_contains(
@@ -317,11 +318,11 @@ async fn status_shows_an_unfinished_rebuild_and_an_overdue_timeout() {
 }
 
 #[tokio::test]
-async fn a_rebuild_warns_of_another_subscription_that_fills_the_same_table() {
+async fn a_rebuild_includes_every_subscription_that_fills_one_of_its_tables() {
     let (outbox, ctl, _) = two_subscriptions().await;
     let separate = "
-        CREATE TABLE ledger ();
-        CREATE TABLE email ();
+        CREATE TABLE ledger AS SELECT 1;
+        CREATE TABLE email AS SELECT 1;
         UPDATE inbox_subscriptions SET projection_tables = ARRAY[consumer]";
     run(&outbox.db, separate).await;
     let out = ctl.run(&["rebuild", "ledger"]).await.out;
@@ -330,12 +331,39 @@ async fn a_rebuild_warns_of_another_subscription_that_fills_the_same_table() {
         "{out}"
     );
 
-    let shared = "UPDATE inbox_subscriptions SET projection_tables = '{email, public.ledger}' WHERE consumer = 'email'";
+    // `search` shares a table only with `email`. The stream lacks its event 4.
+    let shared = "
+        UPDATE inbox_subscriptions SET projection_tables = '{email, public.ledger}' WHERE consumer = 'email';
+        INSERT INTO inbox_subscriptions (consumer, stream, projection_tables) SELECT 'search', stream, '{email}' FROM outbox_source;
+        INSERT INTO inbox_sequences SELECT DISTINCT 'search', '/things', aggregate_type, aggregate_id, 4 FROM outbox_events";
     run(&outbox.db, shared).await;
-    assert_contains(
-        &ctl.run(&["rebuild", "ledger"]).await.out,
-        &["would empty ledger", "The subscription email also fills"],
-    );
+    let refused = ctl.run(&["rebuild", "ledger", "--yes"]).await;
+    assert_contains(&refused.err, &["lacks event 4", "search cannot fill"]);
+    await_rows(&outbox.db, "SELECT count(*) FROM ledger", &["1"]).await;
+
+    run(&outbox.db, "UPDATE inbox_sequences SET last_sequence = 3").await;
+    let (_, applied) = ctl.dry_run_then_apply(&["rebuild", "ledger"]).await;
+    assert_eq!(applied["result"]["shared_with"], json!(["email", "search"]));
+    let rebuilds = "SELECT consumer FROM inbox_rebuilds ORDER BY 1";
+    await_rows(&outbox.db, rebuilds, &["email", "ledger", "search"]).await;
+    let left = "SELECT count(*) FROM (TABLE ledger UNION TABLE email UNION SELECT 1 FROM processed_events) rows";
+    await_rows(&outbox.db, left, &["0"]).await;
+}
+
+#[tokio::test]
+async fn a_rebuild_refuses_a_deletion_that_cascades_to_another_table() {
+    let (outbox, ctl, _) = two_subscriptions().await;
+    let tables = "
+        CREATE TABLE accounts (id int PRIMARY KEY);
+        CREATE TABLE notes (account int REFERENCES accounts ON DELETE CASCADE);
+        UPDATE inbox_subscriptions SET projection_tables = '{accounts}' WHERE consumer = 'ledger'";
+    run(&outbox.db, tables).await;
+    let refused = ctl.run(&["rebuild", "ledger", "--yes"]).await;
+    assert_contains(&refused.err, &["delete rows of notes"]);
+
+    let both = "UPDATE inbox_subscriptions SET projection_tables = '{accounts, notes}' WHERE consumer = 'ledger'";
+    run(&outbox.db, both).await;
+    ctl.json(&["rebuild", "ledger", "--yes"]).await;
 }
 
 #[tokio::test]

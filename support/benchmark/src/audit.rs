@@ -1,19 +1,17 @@
 //! What `outboxctl audit --losses` costs, and what it costs the orders beside it.
 
-use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use serde_json::Value;
 use sqlx::{ConnectOptions, PgPool};
 use test_support::outboxctl::Ctl;
 use test_support::rows::{count, insert_events, run};
 use test_support::wait_until;
-use tokio::time::timeout;
 
 use crate::Bench;
 use crate::pair::Pair;
-use crate::usage::peak_megabytes;
+use crate::usage::{Usage, run_to_end};
 
 /// The full audit reads the stream, so the comparison with it needs real orders.
 const REAL_ORDERS: u64 = 40_000;
@@ -118,20 +116,8 @@ struct Run {
 impl Run {
     /// Runs an audit, which must report at least `lost` events, and must pass if that is 0.
     async fn of(ctl: &Ctl, arguments: &[&str], lost: u64) -> anyhow::Result<Self> {
-        let mut command = ctl.command(arguments).await;
-        let started_at = Instant::now();
-        let child = command.stdout(Stdio::piped()).spawn()?;
-        let pid = child.id().context("outboxctl has no process id")?;
-        let mut output = Box::pin(child.wait_with_output());
-        // The kernel reports the peak only while the process lives.
-        let mut megabytes = f64::NAN;
-        let output = loop {
-            match timeout(Duration::from_millis(20), &mut output).await {
-                Ok(output) => break output?,
-                Err(_) => megabytes = megabytes.max(peak_megabytes(pid)),
-            }
-        };
-        let seconds = started_at.elapsed().as_secs_f64();
+        let (output, Usage { seconds, megabytes }) =
+            run_to_end(ctl.command(arguments).await).await?;
         let report: Value = serde_json::from_slice(&output.stdout)?;
         let subscriptions = report["subscriptions"].as_array().into_iter().flatten();
         let found: u64 = subscriptions

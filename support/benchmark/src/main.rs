@@ -6,6 +6,7 @@ mod cluster;
 mod consumer;
 mod faults;
 mod gateway;
+mod growth;
 mod http;
 mod library;
 mod load;
@@ -122,6 +123,8 @@ enum Part {
     ThreeBrokers,
     /// The scheduled audit, versus the full one
     Audit,
+    /// outboxctl with ten times the data
+    Growth,
     /// Resource use without traffic
     Idle,
 }
@@ -318,6 +321,7 @@ async fn measure(part: Part, bench: &mut Bench) -> anyhow::Result<()> {
         Part::Backlog => orders::backlog(bench).await,
         Part::ThreeBrokers => orders::three_brokers(bench).await,
         Part::Audit => audit::audit(bench).await,
+        Part::Growth => growth::growth(bench).await,
         Part::Idle => orders::idle(bench).await,
     }
 }

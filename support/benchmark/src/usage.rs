@@ -1,6 +1,36 @@
 //! The memory and CPU time of a process, from Linux's `/proc`. Elsewhere they are NaN.
 
 use std::fmt::Display;
+use std::process::{Output, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use tokio::process::Command;
+use tokio::time::timeout;
+
+/// What a command has taken.
+pub struct Usage {
+    pub seconds: f64,
+    /// The peak of its memory.
+    pub megabytes: f64,
+}
+
+pub async fn run_to_end(mut command: Command) -> anyhow::Result<(Output, Usage)> {
+    let started_at = Instant::now();
+    let child = command.stdout(Stdio::piped()).spawn()?;
+    let pid = child.id().context("the command has no process id")?;
+    let mut output = Box::pin(child.wait_with_output());
+    // The kernel reports the peak only while the process lives.
+    let mut megabytes = f64::NAN;
+    let output = loop {
+        match timeout(Duration::from_millis(2), &mut output).await {
+            Ok(output) => break output?,
+            Err(_) => megabytes = megabytes.max(peak_megabytes(pid)),
+        }
+    };
+    let seconds = started_at.elapsed().as_secs_f64();
+    Ok((output, Usage { seconds, megabytes }))
+}
 
 /// The highest resident memory since the start.
 pub fn peak_megabytes(pid: impl Display) -> f64 {

@@ -84,7 +84,7 @@ pub fn print_steps(steps: &[Step]) {
             Component::Outbox => YELLOW,
             Component::Stream => MAGENTA,
             Component::Inbox => BLUE,
-            Component::Relay => DIM,
+            Component::Relay | Component::Operator => DIM,
         };
         // The details after a colon would not fit.
         let summary = description.split(':').next().unwrap_or_default();

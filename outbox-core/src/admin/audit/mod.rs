@@ -9,7 +9,7 @@
 
 mod finding;
 mod flow;
-mod losses;
+pub(super) mod losses;
 mod rows;
 mod service;
 

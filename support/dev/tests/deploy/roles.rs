@@ -204,7 +204,9 @@ async fn each_task_has_a_role_that_can_do_its_work_and_nothing_else() -> anyhow:
         let output = outboxctl.args(command.split(' ')).output().await?;
         let text =
             String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{command}: {text}");
+        // An erasure that has run to its end still exits with 1 if the aggregate is unknown.
+        let has_run = output.status.success() || text.contains("no database knows parcel/unknown");
+        assert!(has_run, "{command}: {text}");
     }
     for program in [&service, &relay] {
         assert!(

@@ -9,6 +9,7 @@
 //! deliver that event any more. Begin with `comparison`, which has the steps for one subscription.
 //! This file only decides which outboxes and inboxes belong together.
 
+pub(in crate::admin) mod aggregate;
 mod backlog;
 mod comparison;
 mod report;

@@ -225,7 +225,7 @@ impl Service {
     }
 }
 
-const SUBSCRIPTIONS: &str = "
+pub(super) const SUBSCRIPTIONS: &str = "
 SELECT consumer AS durable, stream, array_agg(DISTINCT filter) AS filters, bool_and(is_ordered) AS is_ordered,
        min(start_time) AS start_time, min(running_since) AS running_since
 FROM inbox_subscriptions

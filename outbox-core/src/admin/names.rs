@@ -1,0 +1,199 @@
+//! The names that an operator types: `order/42`, a key alone, a UUID in upper case, or the end of a
+//! UUID as the web UI shows it.
+//!
+//! A comparison with `aggregate_type || '/' || aggregate_id` can use no index, and reads the whole
+//! table. So the SQL conditions here first work out which keys a name can stand for.
+
+use std::collections::BTreeSet;
+
+use uuid::Uuid;
+
+use super::error::OperatorError;
+use super::operator::Operator;
+
+/// How many digits of a UUID the web UI's tables show.
+const SHORT_ID_DIGITS: usize = 8;
+
+/// An SQL array of the keys that the array `$names` can stand for. Both a type and a key may contain
+/// a slash, so `a/b/c` gives `a/b/c`, `b/c` and `c`.
+macro_rules! keys {
+    ($names:literal) => {
+        concat!(
+            "ARRAY(SELECT substr(name, slash + 1) FROM unnest(",
+            $names,
+            ") name, generate_series(0, length(name)) slash WHERE slash = 0 OR substr(name, slash, 1) = '/')"
+        )
+    };
+}
+pub(super) use keys;
+
+/// An SQL array of the outbox's aggregate types. The outbox's index begins with the type, so a key
+/// alone is found only together with this list. Each type costs one step through that index.
+macro_rules! outbox_types {
+    () => {
+        "ARRAY(WITH RECURSIVE types (name) AS (
+             SELECT min(aggregate_type) FROM outbox_events
+             UNION ALL
+             SELECT (SELECT min(aggregate_type) FROM outbox_events WHERE aggregate_type > name) FROM types WHERE name IS NOT NULL
+         ) SELECT name FROM types WHERE name IS NOT NULL)"
+    };
+}
+pub(super) use outbox_types;
+
+/// An SQL condition: the event or the delivery `$row` belongs to the aggregate that $2 names. If
+/// `a/b` is both a key and a type with a key, it means the second.
+///
+/// The condition settles on one key, because only then does the index return the events in order.
+/// With a list of keys, each page of a replay would sort the whole aggregate.
+macro_rules! is_outbox_aggregate {
+    ($row:literal) => {
+        concat!(
+            "(", $row, ".aggregate_type = ANY (", $crate::admin::names::outbox_types!(), ")
+              AND $2 IN (", $row, ".aggregate_id, ", $row, ".aggregate_type || '/' || ", $row, ".aggregate_id)
+              AND ", $row, ".aggregate_id = (
+                  SELECT key FROM unnest(", $crate::admin::names::outbox_types!(), ") type,
+                                  unnest(", $crate::admin::names::keys!("ARRAY[$2::text]"), ") key,
+                                  LATERAL (SELECT FROM outbox_events WHERE (aggregate_type, aggregate_id) = (type, key) LIMIT 1) stored
+                  WHERE $2 IN (key, type || '/' || key)
+                  ORDER BY length(key) LIMIT 1))"
+        )
+    };
+}
+pub(super) use is_outbox_aggregate;
+
+/// An SQL condition: one of `$names` names the aggregate of this row of an inbox, whose type is
+/// `aggregate_type` or `$other_type`.
+///
+/// An unordered subscription stores `unordered:<event id>` as the aggregate type, so by default the
+/// other type is the real one from the message's header.
+macro_rules! is_inbox_aggregate {
+    ($names:literal) => {
+        $crate::admin::names::is_inbox_aggregate!($names, "(headers ->> 'ce-aggregatetype')")
+    };
+    ($names:literal, $other_type:literal) => {
+        concat!(
+            "(aggregate_id = ANY (",
+            $crate::admin::names::keys!($names),
+            ")
+              AND ARRAY[aggregate_id, aggregate_type || '/' || aggregate_id, ",
+            $other_type,
+            " || '/' || aggregate_id] && ",
+            $names,
+            ")"
+        )
+    };
+}
+pub(super) use is_inbox_aggregate;
+
+/// An SQL condition: one of `$names` names the aggregate of this row of `inbox_timeouts`.
+macro_rules! is_timeout_aggregate {
+    ($names:literal) => {
+        concat!(
+            "(key = ANY (",
+            $crate::admin::names::keys!($names),
+            ") AND ARRAY[key, (headers ->> 'ce-aggregatetype') || '/' || key] && ",
+            $names,
+            ")"
+        )
+    };
+}
+pub(super) use is_timeout_aggregate;
+
+/// Returns `typed` as the databases spell it. A UUID may be typed in any form that the HTTP APIs
+/// accept, such as upper case. Keys are case-sensitive, so a name that exists as typed stays.
+pub async fn stored_spelling(
+    operators: &[&Operator],
+    typed: &str,
+) -> Result<String, OperatorError> {
+    let (prefix, key) = split(typed);
+    if let Ok(id) = Uuid::try_parse(key) {
+        let usual = format!("{prefix}{id}");
+        if usual != typed
+            && !is_known(operators, typed).await?
+            && is_known(operators, &usual).await?
+        {
+            return Ok(usual);
+        }
+    }
+    Ok(typed.to_owned())
+}
+
+/// Like [`stored_spelling`], but also completes a short id such as `…9f3a61c2`, with or without the
+/// dots. That reads whole tables, because no index knows how an id ends.
+///
+/// Fails with [`OperatorError::Refused`] if several ids end in these digits.
+pub async fn full_name(operators: &[&Operator], typed: &str) -> Result<String, OperatorError> {
+    let (prefix, key) = split(typed);
+    let digits = key.trim_start_matches(['…', '.']).to_ascii_lowercase();
+    let is_short =
+        digits.len() == SHORT_ID_DIGITS && digits.chars().all(|digit| digit.is_ascii_hexdigit());
+    if !is_short || is_known(operators, typed).await? {
+        return stored_spelling(operators, typed).await;
+    }
+    let mut ids = BTreeSet::new();
+    for operator in operators {
+        let query = sqlx::query_scalar::<_, String>(IDS_THAT_END_IN).bind(&digits);
+        let found = query.fetch_all(&operator.db).await;
+        ids.extend(found.map_err(|error| operator.context(error))?);
+    }
+    ids.retain(|id| Uuid::try_parse(id).is_ok());
+    match &Vec::from_iter(ids)[..] {
+        [] => Ok(typed.to_owned()),
+        [id] => Ok(format!("{prefix}{id}")),
+        several => Err(OperatorError::Refused(format!(
+            "several ids end in {digits}: {}",
+            several.join(", ")
+        ))),
+    }
+}
+
+/// Returns true if any of these databases has a trace of the event or the aggregate `name`.
+pub async fn is_known(operators: &[&Operator], name: &str) -> Result<bool, OperatorError> {
+    let id = Uuid::try_parse(name).ok();
+    let ids = Vec::from_iter(id.filter(|id| id.to_string() == name));
+    for operator in operators {
+        let query = sqlx::query_scalar(IS_KNOWN).bind(&ids).bind(name);
+        let is_stored = query.fetch_one(&operator.db).await;
+        if is_stored.map_err(|error| operator.context(error))? {
+            return Ok(true);
+        }
+        let actions = super::history::actions_on(operator, &ids, &[name.to_owned()]).await;
+        if !actions.map_err(|error| operator.context(error))?.is_empty() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Splits `order/42` into `order/` and `42`.
+fn split(name: &str) -> (&str, &str) {
+    name.split_at(name.rfind('/').map_or(0, |slash| slash + 1))
+}
+
+/// Counts, because with `EXISTS` the planner may scan a table in the hope of an early match.
+const IS_KNOWN: &str = concat!(
+    "SELECT (SELECT count(*) FROM outbox_events WHERE event_id = ANY ($1))
+          + (SELECT count(*) FROM outbox_events event WHERE ",
+    is_outbox_aggregate!("event"),
+    ")    + (SELECT count(*) FROM processed_events WHERE event_id = ANY ($1))
+          + (SELECT count(*) FROM inbox_sequences WHERE ",
+    is_inbox_aggregate!("ARRAY[$2::text]", "aggregate_type"),
+    ")    + (SELECT count(*) FROM parked_events WHERE event_id = ANY ($1) OR ",
+    is_inbox_aggregate!("ARRAY[$2::text]"),
+    ")    + (SELECT count(*) FROM dead_letters WHERE event_id = ANY ($1) OR dead_letter_id = ANY ($1) OR ",
+    is_inbox_aggregate!("ARRAY[$2::text]"),
+    ")    + (SELECT count(*) FROM inbox_timeouts WHERE event_id = ANY ($1) OR NOT is_started AND ",
+    is_timeout_aggregate!("ARRAY[$2::text]"),
+    ") > 0"
+);
+
+/// Searches the tables whose ids the web UI shortens.
+const IDS_THAT_END_IN: &str = "
+SELECT DISTINCT id FROM (
+    SELECT event_id, aggregate_id FROM outbox_events
+    UNION ALL SELECT event_id, aggregate_id FROM parked_events
+    UNION ALL SELECT coalesce(event_id, dead_letter_id), aggregate_id FROM dead_letters
+    UNION ALL SELECT event_id, key FROM inbox_timeouts
+) stored, unnest(ARRAY[event_id::text, aggregate_id]) id
+WHERE $1 IN (right(event_id::text, 8), lower(right(aggregate_id, 8))) AND lower(right(id, 8)) = $1
+LIMIT 10";
