@@ -1172,6 +1172,9 @@ CREATE TABLE operator_actions (
     event_count   bigint      NOT NULL DEFAULT 0,
     -- The request, and what it has changed. It has the whole message of a discarded event.
     details       jsonb       NOT NULL,
+    -- A retry or a discard stores the messages of each aggregate in a row of their own, where an
+    -- erasure finds them. The first row stands for the whole action, and the later rows point to it.
+    part_of       uuid,
 
     CONSTRAINT operator_actions_event_count_is_not_negative CHECK (event_count >= 0),
     CONSTRAINT operator_actions_details_are_an_object CHECK (jsonb_typeof(details) = 'object')
@@ -1186,3 +1189,5 @@ CREATE INDEX operator_actions_subjects ON operator_actions USING gin ((
     || jsonb_path_query_array(details, '$.event_ids[*]')
     || CASE command WHEN 'replay' THEN jsonb_path_query_array(details, '$.request.*[*]') ELSE '[]' END
 ));
+CREATE INDEX operator_actions_whole ON operator_actions (started_at, action_id) WHERE part_of IS NULL;
+CREATE INDEX operator_actions_parts ON operator_actions (part_of, action_id) WHERE part_of IS NOT NULL;

@@ -36,6 +36,8 @@ GRANT INSERT, UPDATE ON processed_events, inbox_sequences, parked_events, outbox
     outbox_sequences, data_loss_incidents, inbox_event_types TO :"operate";
 GRANT UPDATE ON outbox_deliveries, recovered_events TO :"operate";
 GRANT DELETE ON outbox_deliveries, outbox_events, recovered_events, parked_events, dead_letters TO :"operate";
+-- A retry or a discard locks its dead letters, for which PostgreSQL asks for UPDATE on some column.
+GRANT UPDATE (attempts) ON dead_letters TO :"operate";
 -- For erase, rebuild and discarded or cancelled timeouts. A rebuild also needs DELETE on the tables of its projection.
 GRANT DELETE ON inbox_timeouts, processed_events, inbox_sequences, inbox_rebuilds TO :"operate";
 GRANT INSERT ON inbox_rebuilds TO :"operate";
@@ -47,7 +49,7 @@ GRANT INSERT ON inbox_rebuilds TO :"operate";
 -- A privilege on the whole table would override those on its columns, so the REVOKE removes any that
 -- the role has.
 REVOKE INSERT, UPDATE ON operator_actions FROM :"operate";
-GRANT INSERT (action_id, operator, command, event_count, details, ended_at),
+GRANT INSERT (action_id, operator, command, event_count, details, ended_at, part_of),
     UPDATE (event_count, details, ended_at) ON operator_actions TO :"operate";
 
 COMMIT;

@@ -1,7 +1,8 @@
 //! Records in the audit log, `operator_actions`, who has changed what.
 //!
 //! A command that fits into one transaction calls `record`. A command with many steps, such as a
-//! replay, calls `begin`, `advance` and `end`.
+//! replay, calls `begin`, `advance` and `end`. A retry or a discard also keeps messages, and uses
+//! `ActionInParts`.
 
 use serde::Serialize;
 use serde_json::Value;
@@ -24,8 +25,10 @@ pub struct RecordedAction {
     pub started_at: String,
     /// `None` while the action runs. It stays `None` if the action was interrupted.
     pub ended_at: Option<String>,
-    /// What was requested, and what it changed.
-    pub details: Value,
+    /// The number of events that the action set out to change, if it knew that number.
+    pub total: Option<i64>,
+    /// What the operator has selected, such as a filter. Its `ids` has at most the first two.
+    pub request: Option<Value>,
 }
 
 /// An action with many steps. It is recorded before the first step, so that it leaves a trace even
@@ -36,13 +39,48 @@ pub(crate) struct Action<'a> {
     pub(crate) id: Uuid,
 }
 
-/// The last `limit` actions, newest first.
+/// An action that keeps the messages of its events.
+///
+/// The messages of each aggregate are in rows of their own, so that an erasure can remove them
+/// without touching those of another aggregate. The first row stands for the whole action and has
+/// its count. The later rows name the first in `part_of`. An action that changes nothing has no row.
+#[derive(Debug)]
+pub(crate) struct ActionInParts<'a> {
+    operator: &'a Operator,
+    command: &'static str,
+    /// What the first row has in addition to its part.
+    details: Value,
+    first_row: Option<Uuid>,
+}
+
+/// Returns `limit` actions, newest first. For the next page, pass the `started_at` and the
+/// `action_id` of the last action as `before`.
 pub async fn actions(
     operator: &Operator,
+    before: Option<(&str, Uuid)>,
     limit: i64,
 ) -> Result<Vec<RecordedAction>, OperatorError> {
+    let (started_at, action_id) = before.unwrap_or(("infinity", Uuid::max()));
     Ok(sqlx::query_as(NEWEST)
+        .bind(started_at)
+        .bind(action_id)
         .bind(limit)
+        .fetch_all(&operator.db)
+        .await?)
+}
+
+/// Returns what an action has changed: the details of its first `limit` rows as JSON text, each cut
+/// off after `max_chars`.
+pub async fn action_details(
+    operator: &Operator,
+    action_id: Uuid,
+    limit: i64,
+    max_chars: i32,
+) -> Result<Vec<String>, OperatorError> {
+    Ok(sqlx::query_scalar(DETAILS)
+        .bind(action_id)
+        .bind(limit)
+        .bind(max_chars)
         .fetch_all(&operator.db)
         .await?)
 }
@@ -104,14 +142,90 @@ impl Action<'_> {
     }
 }
 
+impl<'a> ActionInParts<'a> {
+    pub(crate) fn new(operator: &'a Operator, command: &'static str, details: Value) -> Self {
+        Self {
+            operator,
+            command,
+            details,
+            first_row: None,
+        }
+    }
+
+    /// Adds a row, in the transaction that makes the change. If that transaction fails, the action
+    /// must not go on, because its first row may be gone.
+    pub(crate) async fn add_part(
+        &mut self,
+        tx: &mut PgConnection,
+        part: Value,
+    ) -> sqlx::Result<()> {
+        let id = Uuid::now_v7();
+        sqlx::query(ADD_PART)
+            .bind(id)
+            .bind(&self.operator.name)
+            .bind(self.command)
+            .bind(Json(part))
+            .bind(self.first_row.is_none().then_some(Json(&self.details)))
+            .bind(self.first_row)
+            .execute(tx)
+            .await?;
+        self.first_row.get_or_insert(id);
+        Ok(())
+    }
+
+    /// Counts changed events in the transaction that changes them, so that the count is exact even
+    /// if the process is killed.
+    pub(crate) async fn count(&self, tx: &mut PgConnection, events: usize) -> sqlx::Result<()> {
+        sqlx::query(COUNT)
+            .bind(self.first_row)
+            .bind(events as i64)
+            .execute(tx)
+            .await?;
+        Ok(())
+    }
+
+    pub(crate) async fn end(self) -> sqlx::Result<()> {
+        let Some(id) = self.first_row else {
+            return Ok(());
+        };
+        let db = &self.operator.db;
+        Action { db, id }.end().await
+    }
+}
+
+/// A request may name thousands of ids, and a page of such requests would be huge.
 const NEWEST: &str = "
 SELECT action_id, operator, command, event_count AS count,
        to_json(started_at) #>> '{}' AS started_at,
        to_json(ended_at) #>> '{}' AS ended_at,
-       details
-FROM operator_actions
-ORDER BY started_at DESC
-LIMIT $1";
+       (details ->> 'total')::bigint AS total,
+       jsonb_set(details -> 'request', '{ids}', jsonb_path_query_array(details, '$.request.ids[0 to 1] ? (@ != null)'), false)
+           AS request
+FROM (
+    SELECT * FROM operator_actions
+    WHERE part_of IS NULL AND (started_at, action_id) < ($1::timestamptz, $2)
+    ORDER BY started_at DESC, action_id DESC
+    LIMIT $3
+) page
+ORDER BY page.started_at DESC, action_id DESC";
+
+const DETAILS: &str = "
+SELECT left(jsonb_pretty(details), $3)
+FROM (
+    SELECT action_id, details FROM operator_actions WHERE action_id = $1
+    UNION ALL
+    (SELECT action_id, details FROM operator_actions WHERE part_of = $1 ORDER BY action_id LIMIT $2 - 1)
+) part
+ORDER BY action_id";
+
+const ADD_PART: &str = "
+INSERT INTO operator_actions (action_id, operator, command, details, part_of, ended_at)
+VALUES ($1, $2, $3, $4::jsonb || coalesce($5::jsonb, '{}'), $6, CASE WHEN $6::uuid IS NOT NULL THEN now() END)";
+
+const COUNT: &str = "
+UPDATE operator_actions
+SET event_count = event_count + $2
+WHERE action_id = $1";
 
 const RECORD: &str = "
 INSERT INTO operator_actions (action_id, operator, command, event_count, details, ended_at)

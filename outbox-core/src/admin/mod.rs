@@ -30,7 +30,7 @@ mod stream_messages;
 mod stream_status;
 mod timeouts;
 
-pub use action::{RecordedAction, actions};
+pub use action::{RecordedAction, action_details, actions};
 pub use audit::{
     Audit, Finding, FindingKind, Loss, LossAudit, SubscriptionAudit, audit, audit_losses,
 };
@@ -51,7 +51,7 @@ pub use rebuild::{Rebuild, rebuild};
 pub use repair::{Repaired, release, requeue};
 pub use replay::{Replayed, replay};
 pub use republish::{Republished, republish};
-pub use resolve::{Resolution, Resolved, resolve};
+pub use resolve::{Resolution, Resolved, resolve, resolve_events};
 pub use selection::Selection;
 pub use status::{
     BlockedAggregate, CdcStatus, Gap, Lease, ParkedCount, Status, SubscriptionCount, Unhandled,

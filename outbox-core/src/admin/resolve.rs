@@ -1,26 +1,37 @@
 //! Retries or discards dead letters and parked events.
 //!
 //! Each aggregate is resolved in a transaction of its own. That transaction takes the same lock as
-//! a consumer, so no handler can apply an event while an operator discards it. A dry run does the
-//! same work and rolls it back, so it also shows which events would be refused.
+//! a consumer, so no handler can apply an event while an operator discards it. `plan` decides what
+//! happens to each event, and `apply` does it. A dry run only plans, so it takes no lock.
 
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures::TryStreamExt;
 use serde::Serialize;
-use serde_json::{Value, json};
-use sqlx::{Connection, PgConnection};
+use serde_json::json;
+use sqlx::{AssertSqlSafe, FromRow, PgConnection, PgExecutor};
 use uuid::Uuid;
 
-use super::action::record;
+use super::action::ActionInParts;
 use super::error::OperatorError;
-use super::inbox::{
-    InboxEvent, InboxFilter, InboxMessage, InboxTable, inbox_messages, waiting_behind,
-};
+use super::inbox::{InboxEvent, InboxFilter, InboxTable, inbox_events, waiting_behind};
 use super::operator::{DryRun, Operator};
 use crate::consumer::inbox::{self, InFlight, ParkedState};
 use crate::consumer::parked_store;
-use crate::event::Envelope;
+use crate::db::{column, with_timeout};
+use crate::event::{Envelope, WireMessage};
 use crate::timeouts;
+
+/// The number of aggregates whose messages one statement reads.
+const BATCH_SIZE: usize = 1_000;
+
+/// The number of messages in one row of the audit log. A `jsonb` value ends at 256 MB.
+const MESSAGES_PER_PART: usize = 10;
+
+/// The limit for one batch of reads, or for the transaction of one aggregate.
+const STEP_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// What an operator does with an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,7 +63,7 @@ pub struct Resolved {
 }
 
 /// Retries or discards the selected events. If an error ends the command halfway, the aggregates
-/// that it has already resolved stay resolved. After each aggregate, `progress` is called with the
+/// that it has already resolved stay resolved. From time to time, `progress` is called with the
 /// number of events that it has worked through so far, and the total.
 pub async fn resolve(
     operator: &Operator,
@@ -60,179 +71,469 @@ pub async fn resolve(
     resolution: Resolution,
     filter: &InboxFilter,
     dry_run: DryRun,
+    progress: impl FnMut(usize, usize),
+) -> Result<Resolved, OperatorError> {
+    let events = inbox_events(operator, inbox_table, filter).await?;
+    resolve_events(
+        operator,
+        inbox_table,
+        resolution,
+        filter,
+        &events,
+        dry_run,
+        progress,
+    )
+    .await
+}
+
+/// Like [`resolve`], but changes only `events`, which must be in the order of [`inbox_events`]. Use
+/// it to confirm a preview, because `filter` may match more by now. The audit log records `filter`.
+pub async fn resolve_events(
+    operator: &Operator,
+    inbox_table: InboxTable,
+    resolution: Resolution,
+    filter: &InboxFilter,
+    events: &[InboxEvent],
+    dry_run: DryRun,
     mut progress: impl FnMut(usize, usize),
 ) -> Result<Resolved, OperatorError> {
-    let messages = inbox_messages(operator, inbox_table, filter).await?;
-    let ids: Vec<Uuid> = messages
-        .iter()
-        .flat_map(|m| [Some(m.event.id), m.event.event_id])
-        .flatten()
-        .collect();
-    let sql = match inbox_table {
-        InboxTable::DeadLetters => DELETE_DEAD_LETTER,
-        InboxTable::Parked if resolution == Resolution::Retry => MAKE_PARKED_DUE,
-        InboxTable::Parked => DELETE_PARKED,
+    let command = Command {
+        inbox_table,
+        resolution,
     };
-    // `operator_actions` stores this name, and the audit's SQL looks for it, so it must never change.
-    let command = match (inbox_table, resolution) {
-        (InboxTable::DeadLetters, Resolution::Retry) => "dead-letters retry",
-        (InboxTable::DeadLetters, Resolution::Discard) => "dead-letters discard",
-        (InboxTable::Parked, Resolution::Retry) => "parked retry",
-        (InboxTable::Parked, Resolution::Discard) => "parked discard",
-    };
+    let mut request = filter.selection.as_json();
+    request["subscription"] = json!(filter.subscription);
+    request["error"] = json!(filter.error);
+    let details = json!({"request": request, "total": events.len()});
+    let mut action = ActionInParts::new(operator, command.name(), details);
     let mut result = Resolved {
-        command: command.to_owned(),
-        unknown: filter.selection.missing(&ids),
+        command: command.name().to_owned(),
+        unknown: unknown_ids(filter, events),
         ..Resolved::default()
     };
-    let total = messages.len();
+    let aggregates: Vec<&[InboxEvent]> = events.chunk_by(is_same_aggregate).collect();
     let mut done = 0;
-    for messages in messages.chunk_by(|a, b| aggregate_of(&a.event) == aggregate_of(&b.event)) {
-        let mut tx = operator.db.begin().await?;
-        let mut rows = Vec::new();
-        let mut skipped = Vec::new();
-        for stored in messages {
-            let entry = &stored.event;
-            let mut savepoint = tx.begin().await?;
-            let last_sequence = match Envelope::read(&stored.message) {
-                Ok(event) => {
-                    inbox::lock(&mut savepoint, &entry.consumer, &event)
-                        .await?
-                        .last_sequence
-                }
-                Err(_) => 0,
-            };
-            let query = sqlx::query_scalar::<_, Value>(sql)
-                .bind(&entry.consumer)
-                .bind(entry.id);
-            // The row is gone if a consumer or another operator has finished the event since we
-            // listed it.
-            let Some(row) = query.fetch_optional(&mut *savepoint).await? else {
-                continue;
-            };
-            match resolve_one(
-                &mut savepoint,
-                stored,
-                inbox_table,
-                resolution,
-                last_sequence,
-                &mut skipped,
-            )
-            .await?
-            {
-                Ok(()) => {
-                    savepoint.commit().await?;
-                    rows.push(row);
-                    result.resolved.push(entry.clone());
-                }
-                Err(reason) => result.refused.push((entry.clone(), reason)),
+    for batch in aggregates.chunks(BATCH_SIZE) {
+        let stored = with_timeout(STEP_TIMEOUT, command.read(operator, batch)).await?;
+        if dry_run == DryRun::Yes {
+            let states = with_timeout(STEP_TIMEOUT, read_states(&operator.db, &stored)).await?;
+            for (aggregate, state) in std::iter::zip(&stored, states) {
+                result.add(command.plan(aggregate, state));
             }
+            done += batch.iter().map(|listed| listed.len()).sum::<usize>();
+            progress(done, events.len());
+            continue;
         }
-        if dry_run == DryRun::No && !rows.is_empty() {
-            // Keep the names of these keys. `audit` reads them to tell a discarded event from a
-            // lost one, and `erase` to find the copies of a payload.
-            let details =
-                json!({"request": filter.selection.as_json(), "events": rows, "skipped": skipped});
-            record(operator, &mut tx, &result.command, rows.len(), details).await?;
-            tx.commit().await?;
+        for (aggregate, listed) in std::iter::zip(stored, batch) {
+            let step = command.resolve_aggregate(operator, aggregate, &mut action, &mut result);
+            with_timeout(STEP_TIMEOUT, step).await?;
+            done += listed.len();
+            progress(done, events.len());
         }
-        result.skipped.extend(skipped);
-        done += messages.len();
-        progress(done, total);
     }
-    if dry_run == DryRun::Yes {
-        result.waiting = waiting_behind(operator, &result.resolved).await?;
+    match dry_run {
+        DryRun::Yes => result.waiting = waiting_behind(operator, &result.resolved).await?,
+        DryRun::No => with_timeout(STEP_TIMEOUT, action.end()).await?,
     }
     Ok(result)
 }
 
-fn aggregate_of(entry: &InboxEvent) -> impl PartialEq {
-    (
-        &entry.consumer,
-        &entry.source,
-        &entry.aggregate_type,
-        &entry.aggregate_id,
-    )
+fn unknown_ids(filter: &InboxFilter, events: &[InboxEvent]) -> Vec<Uuid> {
+    let found: HashSet<Uuid> = events
+        .iter()
+        .flat_map(|event| [Some(event.id), event.event_id])
+        .flatten()
+        .collect();
+    let ids = filter.selection.ids.iter().flatten();
+    ids.filter(|id| !found.contains(id)).copied().collect()
 }
 
-/// Retries or discards one event, whose row the caller has already deleted or made due. `last` is
-/// the aggregate's `last_sequence`. The inner error says why the event is refused, and the caller
-/// then rolls back to its savepoint, which restores the row.
-async fn resolve_one(
-    tx: &mut PgConnection,
-    stored: &InboxMessage,
+/// A message that was malformed when it arrived has no aggregate, and so stands alone.
+fn is_same_aggregate(a: &InboxEvent, b: &InboxEvent) -> bool {
+    a.aggregate_id.is_some()
+        && (&a.consumer, &a.source, &a.aggregate_type, &a.aggregate_id)
+            == (&b.consumer, &b.source, &b.aggregate_type, &b.aggregate_id)
+}
+
+/// A selected event that is still in its table.
+struct Stored<'a> {
+    entry: &'a InboxEvent,
+    /// The event without its payload, or why the message is malformed.
+    event: Result<Envelope, String>,
+    /// True while a consumer makes an attempt.
+    is_leased: bool,
+}
+
+/// Returns the subscription and any well-formed event of one aggregate's events.
+fn first_event<'a>(aggregate: &'a [Stored<'a>]) -> Option<(&'a str, &'a Envelope)> {
+    aggregate
+        .iter()
+        .find_map(|stored| Some((&*stored.entry.consumer, stored.event.as_ref().ok()?)))
+}
+
+#[derive(FromRow)]
+struct MessageRow {
+    consumer: String,
+    id: Uuid,
+    is_leased: bool,
+    #[sqlx(flatten)]
+    message: WireMessage,
+}
+
+#[derive(Default, FromRow)]
+struct AggregateState {
+    last_sequence: i64,
+    /// The lowest sequence among the parked events and dead letters that are not selected.
+    first_unselected: Option<i64>,
+}
+
+/// What happens to the selected events of one aggregate.
+#[derive(Default)]
+struct Plan<'a> {
+    resolved: Vec<&'a InboxEvent>,
+    refused: Vec<(&'a InboxEvent, String)>,
+    /// The discarded events that move their aggregate on, in sequence order.
+    passed: Vec<&'a Envelope>,
+    /// The discarded events whose sequences other events have taken.
+    conflicts: Vec<Uuid>,
+    skipped: Vec<(String, i64, i64)>,
+}
+
+impl Resolved {
+    fn add(&mut self, plan: Plan<'_>) {
+        let refused = plan.refused.into_iter();
+        self.refused
+            .extend(refused.map(|(entry, reason)| (entry.clone(), reason)));
+        self.resolved.extend(plan.resolved.into_iter().cloned());
+        self.skipped.extend(plan.skipped);
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Command {
     inbox_table: InboxTable,
     resolution: Resolution,
-    last: i64,
-    skipped: &mut Vec<(String, i64, i64)>,
-) -> sqlx::Result<Result<(), String>> {
-    let consumer = &stored.event.consumer;
-    match (resolution, Envelope::read(&stored.message)) {
-        (Resolution::Retry, _) if inbox_table == InboxTable::Parked => {}
-        (Resolution::Retry, Err(error)) => {
-            return Ok(Err(format!("{error}; it can only be discarded")));
-        }
-        (Resolution::Retry, Ok(event)) if event.sequence <= last => {
-            return Ok(Err(format!(
-                "its aggregate is already at sequence {last}; it can only be discarded"
-            )));
-        }
-        (Resolution::Retry, Ok(event)) => {
-            let in_flight = InFlight::new(consumer, stored.message.clone(), event, None);
-            let state = ParkedState {
-                failures: 1,
-                ..ParkedState::default()
-            };
-            parked_store::park(
-                tx,
-                consumer,
-                &in_flight,
-                state,
-                parked_store::Wait::Delay(Duration::ZERO, Some(&stored.event.reason)),
-            )
-            .await?;
-        }
-        // A malformed message blocks no aggregate, so deleting its row was enough.
-        (Resolution::Discard, Err(_)) => {}
-        // This is a conflict: another event has taken the sequence. Record the discarded event as
-        // processed, or its next delivery would become a dead letter again.
-        (Resolution::Discard, Ok(event)) if event.sequence <= last => {
-            let sql = "INSERT INTO processed_events (consumer, event_id) VALUES ($1, $2) ON CONFLICT DO NOTHING";
-            sqlx::query(sql)
-                .bind(consumer)
-                .bind(event.id)
-                .execute(tx)
-                .await?;
-        }
-        (Resolution::Discard, Ok(event)) => {
-            if parked_store::has_earlier_event(tx, consumer, &event).await? {
-                return Ok(Err(
-                    "an earlier event of its aggregate is parked or a dead letter: retry or discard the earlier event first".into()
-                ));
-            }
-            inbox::skip(tx, consumer, &event).await?;
-            if consumer == timeouts::NAME {
-                inbox::aggregate_query(DISCARD_TIMEOUT, consumer, &event)
-                    .bind(event.id)
-                    .execute(&mut *tx)
-                    .await?;
-            }
-            inbox::unpark(tx, consumer, &[&event]).await?;
-            if event.sequence > last + 1 {
-                skipped.push((
-                    format!("{}/{}", event.aggregate.kind, event.aggregate.key),
-                    last + 1,
-                    event.sequence - 1,
-                ));
-            }
-        }
-    }
-    Ok(Ok(()))
 }
 
-/// Returns the deleted row for the audit log. `to_jsonb` writes the payload in hexadecimal, so even
-/// a payload that is not valid text is kept exactly.
-const DELETE_DEAD_LETTER: &str = "DELETE FROM dead_letters WHERE consumer = $1 AND dead_letter_id = $2 RETURNING to_jsonb(dead_letters)";
+impl Command {
+    /// `operator_actions` stores this name, and the audit's SQL looks for it, so it must never change.
+    fn name(self) -> &'static str {
+        match (self.inbox_table, self.resolution) {
+            (InboxTable::DeadLetters, Resolution::Retry) => "dead-letters retry",
+            (InboxTable::DeadLetters, Resolution::Discard) => "dead-letters discard",
+            (InboxTable::Parked, Resolution::Retry) => "parked retry",
+            (InboxTable::Parked, Resolution::Discard) => "parked discard",
+        }
+    }
+
+    /// Fills in the placeholders by which the statements of this file serve both tables.
+    fn sql(self, template: &str) -> String {
+        let (table, id, is_leased) = match self.inbox_table {
+            InboxTable::DeadLetters => ("dead_letters", "dead_letter_id", "false"),
+            InboxTable::Parked => ("parked_events", "event_id", IS_LEASED),
+        };
+        template
+            .replace("{table}", table)
+            .replace("{id}", id)
+            .replace("{is_leased}", is_leased)
+    }
+
+    /// Reads the events of these aggregates. It drops each payload as it arrives, because a
+    /// thousand large messages would not fit into memory.
+    async fn read<'a>(
+        self,
+        operator: &Operator,
+        aggregates: &[&'a [InboxEvent]],
+    ) -> sqlx::Result<Vec<Vec<Stored<'a>>>> {
+        let entries: Vec<&InboxEvent> = aggregates.iter().copied().flatten().collect();
+        let mut rows = sqlx::query_as::<_, MessageRow>(AssertSqlSafe(self.sql(MESSAGES)))
+            .bind(column(&entries, |entry| &entry.consumer))
+            .bind(column(&entries, |entry| entry.id))
+            .fetch(&operator.db);
+        let mut found = HashMap::new();
+        while let Some(row) = rows.try_next().await? {
+            let event = match Envelope::read(&row.message) {
+                Ok(event) => Ok(Envelope {
+                    payload: Bytes::new(),
+                    attributes: BTreeMap::new(),
+                    ..event
+                }),
+                Err(error) => Err(error.to_string()),
+            };
+            found.insert((row.consumer, row.id), (event, row.is_leased));
+        }
+        let mut take = |entry: &'a InboxEvent| {
+            let (event, is_leased) = found.remove(&(entry.consumer.clone(), entry.id))?;
+            Some(Stored {
+                entry,
+                event,
+                is_leased,
+            })
+        };
+        Ok(aggregates
+            .iter()
+            .map(|listed| listed.iter().filter_map(&mut take).collect())
+            .collect())
+    }
+
+    async fn resolve_aggregate(
+        self,
+        operator: &Operator,
+        mut aggregate: Vec<Stored<'_>>,
+        action: &mut ActionInParts<'_>,
+        result: &mut Resolved,
+    ) -> sqlx::Result<()> {
+        let Some(entry) = aggregate.first().map(|stored| stored.entry) else {
+            return Ok(());
+        };
+        let mut tx = operator.db.begin().await?;
+        if let Some((consumer, event)) = first_event(&aggregate) {
+            inbox::lock(&mut tx, consumer, event).await?;
+        }
+        // Since we read an event, a consumer may have claimed it, or somebody may have finished it.
+        let locked: Vec<(Uuid, bool)> = sqlx::query_as(AssertSqlSafe(self.sql(LOCK)))
+            .bind(&entry.consumer)
+            .bind(column(&aggregate, |stored| stored.entry.id))
+            .fetch_all(&mut *tx)
+            .await?;
+        let locked: HashMap<Uuid, bool> = locked.into_iter().collect();
+        aggregate.retain(|stored| locked.contains_key(&stored.entry.id));
+        for stored in &mut aggregate {
+            stored.is_leased = locked[&stored.entry.id];
+        }
+        let mut states = read_states(&mut *tx, std::slice::from_ref(&aggregate)).await?;
+        let plan = self.plan(&aggregate, states.pop().unwrap_or_default());
+        if !plan.resolved.is_empty() {
+            self.record(&mut tx, &entry.consumer, &plan, action).await?;
+            self.apply(&mut tx, &entry.consumer, &plan).await?;
+            tx.commit().await?;
+        }
+        result.add(plan);
+        Ok(())
+    }
+
+    fn plan<'a>(self, aggregate: &'a [Stored<'a>], state: AggregateState) -> Plan<'a> {
+        let mut plan = Plan::default();
+        let mut last = state.last_sequence;
+        // The first event that stays. No discard may move the aggregate past it.
+        let mut first_kept = state.first_unselected.unwrap_or(i64::MAX);
+        for stored in aggregate {
+            let refusal = match (self.resolution, &stored.event) {
+                (Resolution::Retry, _) if self.inbox_table == InboxTable::Parked => None,
+                (Resolution::Retry, Err(error)) => {
+                    Some(format!("{error}; it can only be discarded"))
+                }
+                (Resolution::Retry, Ok(event)) => (event.sequence <= last).then(|| {
+                    format!("its aggregate is already at sequence {last}; it can only be discarded")
+                }),
+                // A malformed message blocks no aggregate, so it is enough to delete its row.
+                (Resolution::Discard, Err(_)) => None,
+                // The attempt may be charging the customer right now, and no discard can stop that.
+                (Resolution::Discard, Ok(event)) if stored.is_leased => {
+                    first_kept = first_kept.min(event.sequence);
+                    Some(IS_IN_PROGRESS.to_owned())
+                }
+                (Resolution::Discard, Ok(event)) if event.sequence <= last => {
+                    plan.conflicts.push(event.id);
+                    None
+                }
+                (Resolution::Discard, Ok(event)) if event.sequence > first_kept => {
+                    Some(HAS_EARLIER_EVENT.to_owned())
+                }
+                (Resolution::Discard, Ok(event)) => {
+                    if event.sequence > last + 1 {
+                        let name = format!("{}/{}", event.aggregate.kind, event.aggregate.key);
+                        plan.skipped.push((name, last + 1, event.sequence - 1));
+                    }
+                    last = event.sequence;
+                    plan.passed.push(event);
+                    None
+                }
+            };
+            match refusal {
+                Some(reason) => plan.refused.push((stored.entry, reason)),
+                None => plan.resolved.push(stored.entry),
+            }
+        }
+        plan
+    }
+
+    /// Copies the rows of the resolved events into the audit log.
+    async fn record(
+        self,
+        tx: &mut PgConnection,
+        consumer: &str,
+        plan: &Plan<'_>,
+        action: &mut ActionInParts<'_>,
+    ) -> sqlx::Result<()> {
+        let mut skipped = &*plan.skipped;
+        for entries in plan.resolved.chunks(MESSAGES_PER_PART) {
+            let rows: serde_json::Value = sqlx::query_scalar(AssertSqlSafe(self.sql(ROWS)))
+                .bind(consumer)
+                .bind(column(entries, |entry| entry.id))
+                .fetch_one(&mut *tx)
+                .await?;
+            // Keep the names of these keys. `audit` reads them to tell a discarded event from a
+            // lost one, and `erase` to find the copies of a payload.
+            let mut part = json!({"skipped": std::mem::take(&mut skipped)});
+            part["events"] = rows;
+            action.add_part(tx, part).await?;
+        }
+        action.count(tx, plan.resolved.len()).await
+    }
+
+    async fn apply(
+        self,
+        tx: &mut PgConnection,
+        consumer: &str,
+        plan: &Plan<'_>,
+    ) -> sqlx::Result<()> {
+        let change = match (self.resolution, self.inbox_table) {
+            (Resolution::Retry, InboxTable::Parked) => MAKE_PARKED_DUE,
+            (Resolution::Retry, InboxTable::DeadLetters) => {
+                for entry in &plan.resolved {
+                    park_again(tx, entry).await?;
+                }
+                DELETE
+            }
+            (Resolution::Discard, _) => {
+                continue_without(tx, consumer, plan).await?;
+                DELETE
+            }
+        };
+        sqlx::query(AssertSqlSafe(self.sql(change)))
+            .bind(consumer)
+            .bind(column(&plan.resolved, |entry| entry.id))
+            .execute(tx)
+            .await?;
+        Ok(())
+    }
+}
+
+const IS_IN_PROGRESS: &str =
+    "a consumer is handling the event right now: wait until that attempt has ended";
+
+const HAS_EARLIER_EVENT: &str = "an earlier event of its aggregate is parked or a dead letter: retry or discard the earlier event first";
+
+/// Returns the state of each aggregate, in their order.
+async fn read_states(
+    db: impl PgExecutor<'_>,
+    aggregates: &[Vec<Stored<'_>>],
+) -> sqlx::Result<Vec<AggregateState>> {
+    let firsts: Vec<_> = aggregates
+        .iter()
+        .map(|stored| first_event(stored))
+        .collect();
+    let selected: Vec<&Stored<'_>> = aggregates.iter().flatten().collect();
+    sqlx::query_as(STATES)
+        .bind(column(&firsts, |first| first.map(|(consumer, _)| consumer)))
+        .bind(column(&firsts, |first| first.map(|(_, e)| &e.source)))
+        .bind(column(&firsts, |first| {
+            first.map(|(_, e)| &e.aggregate.kind)
+        }))
+        .bind(column(&firsts, |first| {
+            first.map(|(_, e)| &e.aggregate.key)
+        }))
+        .bind(column(&selected, |stored| &stored.entry.consumer))
+        .bind(column(&selected, |stored| stored.entry.id))
+        .fetch_all(db)
+        .await
+}
+
+/// Copies a dead letter into `parked_events`, where it is due at once.
+async fn park_again(tx: &mut PgConnection, entry: &InboxEvent) -> sqlx::Result<()> {
+    let message: WireMessage = sqlx::query_as(DEAD_LETTER)
+        .bind(entry.id)
+        .fetch_one(&mut *tx)
+        .await?;
+    let event = Envelope::read(&message).map_err(|error| sqlx::Error::Decode(error.into()))?;
+    let in_flight = InFlight::new(&entry.consumer, message, event, None);
+    let state = ParkedState {
+        failures: 1,
+        ..ParkedState::default()
+    };
+    let wait = parked_store::Wait::Delay(Duration::ZERO, Some(&entry.reason));
+    parked_store::park(tx, &entry.consumer, &in_flight, state, wait).await?;
+    Ok(())
+}
+
+/// Moves the aggregate past its discarded events, and makes the next event due.
+///
+/// It does so once, and not for each event. PostgreSQL keeps every version of a row that an open
+/// transaction has written, so the 5,000th update of `last_sequence` would step over 4,999 others.
+async fn continue_without(
+    tx: &mut PgConnection,
+    consumer: &str,
+    plan: &Plan<'_>,
+) -> sqlx::Result<()> {
+    if !plan.conflicts.is_empty() {
+        sqlx::query(MARK_PROCESSED)
+            .bind(consumer)
+            .bind(&plan.conflicts)
+            .execute(&mut *tx)
+            .await?;
+    }
+    let Some(last) = plan.passed.last() else {
+        return Ok(());
+    };
+    inbox::skip(tx, consumer, last).await?;
+    // Each timeout is an aggregate of its own.
+    if consumer == timeouts::NAME {
+        inbox::aggregate_query(DISCARD_TIMEOUT, consumer, last)
+            .bind(last.id)
+            .execute(&mut *tx)
+            .await?;
+    }
+    inbox::unpark(tx, consumer, &[last]).await
+}
+
+/// A lease lasts until `next_attempt_at`.
+const IS_LEASED: &str = "(lease_id IS NOT NULL AND next_attempt_at > now()) IS TRUE";
+
+const MESSAGES: &str = "
+SELECT consumer, id, {is_leased} AS is_leased, subject, headers, payload, stream_sequence
+FROM unnest($1::text[], $2::uuid[]) AS selected (name, id)
+JOIN {table} ON {id} = id AND (consumer = name) IS TRUE";
+
+const DEAD_LETTER: &str =
+    "SELECT subject, headers, payload, stream_sequence FROM dead_letters WHERE dead_letter_id = $1";
+
+// `IS TRUE` makes PostgreSQL use the primary key, as in `parked_store`.
+const LOCK: &str = "SELECT {id}, {is_leased} FROM {table} WHERE (consumer = $1) IS TRUE AND {id} = ANY ($2) FOR UPDATE";
+
+/// `to_jsonb` writes the payload in hexadecimal, so even a payload that is not valid text is kept
+/// exactly.
+const ROWS: &str = "
+SELECT jsonb_agg(to_jsonb(stored) ORDER BY aggregate_sequence)
+FROM {table} stored
+WHERE (consumer = $1) IS TRUE AND {id} = ANY ($2)";
+
+const DELETE: &str = "DELETE FROM {table} WHERE (consumer = $1) IS TRUE AND {id} = ANY ($2)";
+
+/// `OFFSET 0` keeps the search a lookup by aggregate, even if the tables have no statistics yet.
+const STATES: &str = "
+SELECT coalesce((
+           SELECT last_sequence FROM inbox_sequences
+           WHERE (consumer, source, aggregate_type, aggregate_id) = (wanted.name, wanted.producer, wanted.type, wanted.key)
+       ), 0) AS last_sequence,
+       (
+           SELECT min(aggregate_sequence) FROM (
+               SELECT consumer, source, aggregate_type, aggregate_sequence, event_id AS id
+               FROM parked_events WHERE aggregate_id = wanted.key
+               UNION ALL
+               SELECT consumer, source, aggregate_type, aggregate_sequence, dead_letter_id
+               FROM dead_letters WHERE aggregate_id = wanted.key
+               OFFSET 0
+           ) stored
+           WHERE (consumer, source, aggregate_type) = (wanted.name, wanted.producer, wanted.type)
+             AND (consumer, id) NOT IN (SELECT * FROM unnest($5::text[], $6::uuid[]))
+       ) AS first_unselected
+FROM unnest($1::text[], $2::text[], $3::text[], $4::text[]) WITH ORDINALITY AS wanted (name, producer, type, key, index)
+ORDER BY index";
+
+/// Without this row, the next delivery of a discarded conflict would become a dead letter again.
+const MARK_PROCESSED: &str = "
+INSERT INTO processed_events (consumer, event_id) SELECT $1, unnest($2::uuid[]) ON CONFLICT DO NOTHING";
 
 /// Deletes a discarded timeout, and its row of `inbox_sequences`. Retention would never remove that
 /// row, because it finds timeouts through `processed_events`, where a discarded one has no entry.
@@ -240,11 +541,8 @@ const DISCARD_TIMEOUT: &str = "
     WITH timeout AS (DELETE FROM inbox_timeouts WHERE event_id = $5)
     DELETE FROM inbox_sequences WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, $2, $3, $4)";
 
-const DELETE_PARKED: &str = "DELETE FROM parked_events WHERE consumer = $1 AND event_id = $2 RETURNING to_jsonb(parked_events)";
-
 /// The consumer prefers the retries with the fewest failures. So `failures` goes back to at most 1,
 /// or an event that has failed twenty times would still wait behind all the others.
 const MAKE_PARKED_DUE: &str = "
     UPDATE parked_events SET next_attempt_at = now(), scheduled_at = now(), attempts = 0, failures = least(failures, 1)
-    WHERE consumer = $1 AND event_id = $2
-    RETURNING to_jsonb(parked_events)";
+    WHERE (consumer = $1) IS TRUE AND event_id = ANY ($2)";

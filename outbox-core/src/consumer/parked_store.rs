@@ -154,32 +154,6 @@ pub async fn delete(tx: &mut PgConnection, consumer: &str, event_id: Uuid) -> sq
     Ok(())
 }
 
-/// Returns true if an earlier event of the aggregate is parked or a dead letter.
-#[cfg(feature = "admin")]
-pub async fn has_earlier_event(
-    tx: &mut PgConnection,
-    consumer: &str,
-    event: &Envelope,
-) -> sqlx::Result<bool> {
-    use sqlx::Row;
-
-    aggregate_query(HAS_EARLIER_EVENT, consumer, event)
-        .bind(event.sequence)
-        .fetch_one(tx)
-        .await?
-        .try_get(0)
-}
-
-#[cfg(feature = "admin")]
-const HAS_EARLIER_EVENT: &str = "
-    SELECT EXISTS (
-        SELECT FROM parked_events
-        WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, $2, $3, $4) AND aggregate_sequence < $5
-    ) OR EXISTS (
-        SELECT FROM dead_letters
-        WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, $2, $3, $4) AND aggregate_sequence < $5
-    )";
-
 #[derive(Debug, FromRow)]
 pub struct Queue {
     pub event_type: String,

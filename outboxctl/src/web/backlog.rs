@@ -87,8 +87,9 @@ impl BacklogHistory {
         samples.push_back(sample);
     }
 
-    /// Draws the samples, with the newest at the right edge.
-    pub fn chart(&self) -> Markup {
+    /// Draws the samples, with the newest at the right edge. `is_known` is false if a server does not
+    /// respond now, which the newest sample may be too old to show.
+    pub fn chart(&self, is_known: bool) -> Markup {
         let samples: Vec<Sample> = self
             .0
             .lock()
@@ -104,9 +105,12 @@ impl BacklogHistory {
             .filter_map(|sample| sample.events)
             .max()
             .unwrap_or_default();
-        let now = newest.events.map_or("unknown".to_owned(), |events| {
-            counted(events as i64, "event")
-        });
+        let now = newest
+            .events
+            .filter(|_| is_known)
+            .map_or("unknown".to_owned(), |events| {
+                counted(events as i64, "event")
+            });
         let summary = format!("Now {now}, peak {peak}");
         let measured = samples
             .split(|sample| sample.events.is_none())
@@ -163,7 +167,7 @@ mod tests {
                 events,
             });
         }
-        let chart = history.chart().into_string();
+        let chart = history.chart(true).into_string();
         assert!(chart.contains("Now 1 event, peak 40"), "{chart}");
         assert!(
             chart.contains(r#"<polyline points="80,100 100,0">"#),

@@ -13,7 +13,7 @@ use crate::format::duration;
 pub(super) fn blocked_aggregates(ui: &Ui, status: &Status) -> Markup {
     html! {
         @if !status.blocked.is_empty() {
-            section {
+            section id={ "blocked-" (status.service) } {
                 h2 { "Blocked in " (status.service) }
                 (table(["Aggregate", "Failed event", "Since", "Behind it", "Reason", ""], status.blocked.iter().map(|blocked| [
                     aggregate_link(&blocked.aggregate_type, &blocked.aggregate_id),

@@ -1,36 +1,66 @@
-//! Previews a repair, and runs it after confirmation.
+//! Previews a repair, runs it after confirmation, and shows how far it has come.
+//!
+//! `GET /change` keeps its preview under a new id. `POST /change/{id}` starts the repair of just
+//! that preview, and `GET /change/{id}` follows it. The repair runs in a task of its own, because
+//! the server drops a request's future as soon as the browser leaves the page.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::{Form, FromRequest, Query, Request, State};
+use axum::Router;
+use axum::extract::{Path, Query, Request, State};
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse, Redirect, Response};
+use axum::routing::get;
 use maud::{Markup, html};
-use outbox_core::admin::{DryRun, Operator, OperatorError};
+use outbox_core::admin::{Operator, OperatorError};
+use outbox_core::db::with_timeout;
 use outbox_core::telemetry::error_chain;
 use serde::Deserialize;
-use tokio::time::timeout;
+use service_kit::http::RawBody;
 use uuid::Uuid;
 
+use super::components::escape;
 use super::filter::Filter;
-use super::repair::{Repair, RepairReport};
-use super::{Ui, layout};
+use super::jobs::{Job, Progress};
+use super::repair::{Preview, Repair};
+use super::{LiveRequest, Ui, actions, layout};
 
-const FORM_TIMEOUT: Duration = Duration::from_secs(10);
+/// A preview reads every selected message, so it may take longer than a page.
+const PREVIEW_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The query string of both the preview and its confirmation.
+const MAX_NAME_LENGTH: usize = 100;
+
 #[derive(Deserialize)]
-pub(super) struct Change {
+struct Change {
     repair: Repair,
     #[serde(flatten)]
     filter: Filter,
 }
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 struct Confirmation {
-    /// The count in the preview.
-    shown: i64,
     name: String,
+}
+
+pub(super) fn routes(ui: &Ui) -> Router<Ui> {
+    Router::new()
+        .route("/change", get(preview))
+        .route("/change/{id}", get(follow).post(confirm))
+        .route_layer(from_fn_with_state(ui.clone(), refuse_if_read_only))
+}
+
+async fn refuse_if_read_only(State(ui): State<Ui>, request: Request, next: Next) -> Response {
+    if ui.allow_changes {
+        return next.run(request).await;
+    }
+    // The layout says why.
+    respond(
+        &ui,
+        StatusCode::FORBIDDEN,
+        &html! { h1 { "No repairs here" } },
+    )
 }
 
 /// Opens the preview of a repair, if changes are allowed.
@@ -45,120 +75,155 @@ pub(super) fn repair_button(ui: &Ui, repair: Repair, filter: &Filter) -> Markup 
     }
 }
 
-async fn find_service(ui: &Ui, name: &str) -> Result<Operator, OperatorError> {
-    let (reachable, errors) = ui.reachable().await;
-    match reachable.into_iter().find(|(_, service)| service == name) {
-        Some((operator, _)) => Ok(operator.clone()),
-        None => Err(errors.into_iter().next().unwrap_or(OperatorError::NoSource)),
-    }
-}
-
-pub(super) async fn preview(State(ui): State<Ui>, Query(change): Query<Change>) -> Response {
-    respond(&ui, confirmation(&ui, &change, None).await)
-}
-
-/// Runs the repair, unless it affects more than the preview showed.
-pub(super) async fn confirm(
-    State(ui): State<Ui>,
-    Query(change): Query<Change>,
-    request: Request,
-) -> Response {
-    // Not the change itself, which may take minutes.
-    let Confirmation { shown, name } =
-        match timeout(FORM_TIMEOUT, Form::from_request(request, &())).await {
-            Ok(Ok(Form(confirmed))) => confirmed,
-            Ok(Err(rejection)) => return rejection.into_response(),
-            Err(_elapsed) => return StatusCode::REQUEST_TIMEOUT.into_response(),
-        };
-    let content = async {
-        let operator = find_service(&ui, &change.filter.service)
-            .await?
-            .with_name(name.trim());
-        if change
-            .repair
-            .run(
-                &operator,
-                &ui.services,
-                &ui.broker,
-                &change.filter,
-                DryRun::Yes,
-            )
-            .await?
-            .count
-            > shown
-        {
-            let reason =
-                "Nothing was changed: the data has changed since you saw it. Reload the page.";
-            return confirmation(&ui, &change, Some(reason)).await;
-        }
-        let report = change
-            .repair
-            .run(
-                &operator,
-                &ui.services,
-                &ui.broker,
-                &change.filter,
-                DryRun::No,
-            )
-            .await?;
-        Ok(done(&change, &report))
-    };
-    respond(&ui, content.await)
-}
-
-fn respond(ui: &Ui, content: Result<Markup, OperatorError>) -> Response {
-    let (status, content) = match content {
-        Ok(content) => (StatusCode::OK, content),
-        Err(error) => {
-            let content = html! { h1 { "Failed" } p.error { (error_chain(&error)) } };
-            (StatusCode::BAD_GATEWAY, content)
-        }
-    };
+fn respond(ui: &Ui, status: StatusCode, content: &Markup) -> Response {
     (
         status,
-        layout::page(ui, "/change", "Change", false, &content),
+        layout::page(ui, "/change", "Change", false, content),
     )
         .into_response()
 }
 
-async fn confirmation(
-    ui: &Ui,
-    change: &Change,
-    warning: Option<&str>,
-) -> Result<Markup, OperatorError> {
-    let operator = find_service(ui, &change.filter.service).await?;
-    let RepairReport { count, summary } = change
-        .repair
-        .run(
-            &operator,
-            &ui.services,
-            &ui.broker,
-            &change.filter,
-            DryRun::Yes,
-        )
-        .await?;
-    Ok(html! {
-        h1 { (change.repair.verb()) " in " (change.filter.service) "?" }
-        p.quiet { (change.repair.description()) }
-        @if let Some(warning) = warning { p.error role="alert" { (warning) } }
-        (summary)
-        @if count == 0 {
-            p { "There is nothing to do." }
-        } @else {
-            form.confirm method="post" {
-                input type="hidden" name="shown" value=(count);
-                label { "Your name, for the audit log" input name="name" value=(operator.name()) required maxlength="100" data-remember; }
-                button.danger { (change.repair.verb()) " " (count) }
-            }
-        }
-    })
+async fn find_service(ui: &Ui, name: &str) -> Result<Operator, OperatorError> {
+    let (reachable, errors) = ui.reachable().await;
+    let unknown = || OperatorError::Refused(format!("there is no service {name:?}"));
+    match reachable.into_iter().find(|(_, service)| service == name) {
+        Some((operator, _)) => Ok(operator.clone()),
+        None => Err(errors.into_iter().next().unwrap_or_else(unknown)),
+    }
 }
 
-fn done(change: &Change, report: &RepairReport) -> Markup {
-    html! {
-        h1 { "Done" }
-        (report.summary)
-        p { a href="/actions" { "Audit log" } }
-        @if change.filter.of.parse::<Uuid>().is_ok() { p { a href={ "/timeline?of=" (change.filter.of) } { "Timeline" } } }
+async fn preview(State(ui): State<Ui>, Query(change): Query<Change>) -> Response {
+    let content = async {
+        let operator = find_service(&ui, &change.filter.service).await?;
+        let preview = Preview::load(&ui, operator.clone(), change.repair, change.filter);
+        let preview = with_timeout(PREVIEW_TIMEOUT, preview).await;
+        let preview = preview.map_err(|error| operator.context(error))?;
+        if preview.count == 0 {
+            return Ok(
+                html! { (question(&preview)) p { "There is nothing to do." } (preview.summary) },
+            );
+        }
+        let job = ui.jobs.add(preview)?;
+        Ok(confirmation(&job, None))
+    };
+    match content.await {
+        Ok(content) => respond(&ui, StatusCode::OK, &content),
+        Err(error) => {
+            let (status, heading) = match error {
+                OperatorError::Refused(_) => (StatusCode::BAD_REQUEST, "Refused"),
+                _ => (
+                    StatusCode::BAD_GATEWAY,
+                    "The effect of this repair is unknown",
+                ),
+            };
+            let reason = escape(&error_chain(&error));
+            let content =
+                html! { h1 { (heading) } p.error { (reason) } p { "Nothing was changed." } };
+            respond(&ui, status, &content)
+        }
     }
+}
+
+fn question(preview: &Preview) -> Markup {
+    html! {
+        h1 { (preview.repair.verb()) " in " (escape(&preview.filter.service)) "?" }
+        (selection(preview))
+        p.quiet { (preview.repair.description()) }
+    }
+}
+
+fn selection(preview: &Preview) -> Markup {
+    html! { p.subject { b { (preview.repair.counted(preview.count)) } ". Filter: " (escape(&preview.filter.describe())) } }
+}
+
+fn confirmation(job: &Job, warning: Option<&str>) -> Markup {
+    let preview = &job.preview;
+    html! {
+        (question(preview))
+        @if let Some(warning) = warning { p.error role="alert" { (warning) } }
+        form.confirm method="post" action={ "/change/" (job.id) } {
+            label {
+                "Your name, for the audit log"
+                input name="name" value=(preview.operator.name()) required pattern=".*\\S.*" maxlength=(MAX_NAME_LENGTH) data-remember;
+            }
+            button.danger { (preview.repair.verb()) " " (preview.count) }
+        }
+        (preview.summary)
+    }
+}
+
+/// Starts the repair. A second confirmation of the same preview starts nothing.
+async fn confirm(State(ui): State<Ui>, Path(id): Path<Uuid>, RawBody(form): RawBody) -> Response {
+    let Some(job) = ui.jobs.get(id) else {
+        let content = html! {
+            h1 { "This preview has expired" }
+            p { "This confirmation has changed nothing. Open the repair again, to see what it would do now." }
+        };
+        return respond(&ui, StatusCode::GONE, &content);
+    };
+    let Confirmation { name } = serde_urlencoded::from_bytes(&form).unwrap_or_default();
+    let name = name.trim();
+    if !(1..=MAX_NAME_LENGTH).contains(&name.chars().count()) || name.contains(char::is_control) {
+        let content = confirmation(&job, Some("Nothing was changed: enter your name."));
+        return respond(&ui, StatusCode::UNPROCESSABLE_ENTITY, &content);
+    }
+    if job.start() {
+        tokio::spawn(run(ui, job, name.to_owned()));
+    }
+    Redirect::to(&format!("/change/{id}")).into_response()
+}
+
+async fn run(ui: Ui, job: Arc<Job>, name: String) {
+    let report = job.preview.run(&ui, &name, |done| job.advance(done)).await;
+    job.end(report.map_err(|error| error_chain(&job.preview.operator.context(error))));
+}
+
+async fn follow(State(ui): State<Ui>, Path(id): Path<Uuid>, request: LiveRequest) -> Response {
+    request.live(ui, "Change", move |ui| progress(ui, id)).await
+}
+
+async fn progress(ui: Ui, id: Uuid) -> Result<Markup, OperatorError> {
+    let Some(job) = ui.jobs.get(id) else {
+        return Ok(html! {
+            h1 { "This repair is not running here" }
+            p { "The web UI has restarted, or the repair is too old. The audit log shows how far it got." }
+            (actions::log(&ui, &actions::Cursor::default()).await)
+        });
+    };
+    let preview = &job.preview;
+    let Progress {
+        has_started,
+        done,
+        result,
+    } = job.progress();
+    if !has_started {
+        return Ok(confirmation(&job, None));
+    }
+    let of_all = format!("{done} of {}", preview.repair.counted(preview.count));
+    Ok(html! {
+        @match result {
+            None => {
+                h1 { "Running" }
+                p role="status" { "The repair has worked through " (of_all) ". It continues if you leave this page." }
+                progress value=(done) max=(preview.count) {}
+            }
+            Some(Ok(report)) => {
+                h1 {
+                    @if report.count == 0 { "Nothing was changed" }
+                    @else if report.count < preview.count { "Partly done" }
+                    @else { "Done" }
+                }
+                p { (preview.repair.past_tense()) " " (report.count) " of " (preview.repair.counted(preview.count)) " in " (escape(&preview.filter.service)) "." }
+                (report.summary)
+            }
+            Some(Err(reason)) => {
+                h1 { "Stopped" }
+                p.error role="alert" { (escape(&reason)) }
+                p { "The repair stopped after " (of_all) ". What it has changed stays changed, and is in the audit log." }
+            }
+        }
+        p.subject.quiet { "Filter: " (escape(&preview.filter.describe())) }
+        p { a href="/actions" { "Audit log" } }
+        @if let Some(event_id) = preview.event_id() { p { a href={ "/timeline?of=" (event_id) } { "Timeline" } } }
+    })
 }

@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use crate::format::{self, age, time, url};
 
-const MAX_BYTES: usize = 20_000;
+pub(super) const MAX_BYTES: usize = 20_000;
 
 /// Escapes untrusted text, and truncates it with a note.
 pub(super) fn escape(bytes: &(impl AsRef<[u8]> + ?Sized)) -> String {
@@ -57,12 +57,13 @@ pub(super) fn ago(at: &str) -> Markup {
     html! { time datetime=(at) title=(time(at)) { (age(at)) " ago" } }
 }
 
-/// The time of day, to the millisecond.
+/// The date and the time in UTC, to the millisecond.
 pub fn clock(at: OffsetDateTime) -> String {
-    at.format(format_description!(
-        "[hour]:[minute]:[second].[subsecond digits:3]"
-    ))
-    .unwrap_or_default()
+    at.to_utc()
+        .format(format_description!(
+            "[year]-[month]-[day] [hour]:[minute]:[second].[subsecond digits:3] UTC"
+        ))
+        .unwrap_or_default()
 }
 
 pub(super) fn figure(number: impl std::fmt::Display, noun: &str) -> Markup {
@@ -90,8 +91,16 @@ pub(super) fn state(state: &str) -> Markup {
     html! { span.state data-state=(state) { (state) } }
 }
 
+/// Says what a page cannot show. Beside an alert, a page must not claim that there is nothing.
 pub(super) fn alerts(errors: &[OperatorError]) -> Markup {
-    html! { @for error in errors { p.error role="alert" { (error_chain(error)) } } }
+    html! {
+        @for error in errors {
+            p.error role="alert" {
+                @if !matches!(error, OperatorError::Refused(_)) { "The state of a service is unknown. " }
+                (escape(&error_chain(error)))
+            }
+        }
+    }
 }
 
 pub(super) fn error(error: Option<&str>) -> Markup {

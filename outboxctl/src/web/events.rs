@@ -2,13 +2,16 @@
 
 use axum::extract::{Query, State};
 use axum::response::Response;
+use futures::future::join_all;
 use maud::{Markup, html};
-use outbox_core::admin::{self, EventRow, OperatorError};
+use outbox_core::admin::{self, EventRow, Operator, OperatorError};
 use strum::VariantNames;
 
+use super::change::repair_button;
 use super::components::{aggregate_link, ago, alerts, error, event_link, state, table, text};
 use super::filter::{Filter, choice};
-use super::{LiveRequest, Ui};
+use super::repair::Repair;
+use super::{LiveRequest, Ui, ask};
 
 const LIMIT: i64 = 100;
 
@@ -24,32 +27,25 @@ pub(super) async fn page(
 
 async fn render(ui: Ui, filter: Filter) -> Result<Markup, OperatorError> {
     let (reachable, mut errors) = ui.reachable().await;
-    let mut found = Vec::new();
-    for (operator, _) in reachable
+    let chosen: Vec<_> = reachable
         .iter()
         .filter(|(_, service)| filter.includes(service))
-    {
-        let events = async {
-            let admin::InboxFilter {
-                selection, error, ..
-            } = filter.resolve(operator).await?;
-            admin::list(
-                operator,
-                &admin::Filter {
-                    selection,
-                    error,
-                    state: filter.state.parse().ok(),
-                    limit: LIMIT,
-                },
-            )
-            .await
-        };
-        found.extend(
-            events
-                .await
-                .map_err(|error| errors.push(operator.context(error)))
-                .unwrap_or_default(),
-        );
+        .collect();
+    let queries = chosen
+        .iter()
+        .map(|(operator, _)| ask(operator, load(operator, &filter)));
+    let mut found = Vec::new();
+    let mut with_failed_events = Vec::new();
+    for ((_, service), answer) in std::iter::zip(&chosen, join_all(queries).await) {
+        match answer {
+            Ok(events) => {
+                if events.iter().any(|event| event.state == "failed") {
+                    with_failed_events.push(service);
+                }
+                found.extend(events);
+            }
+            Err(error) => errors.push(error),
+        }
     }
     // RFC 3339 in one time zone sorts as text.
     found.sort_by(|a, b| b.created_at.cmp(&a.created_at));
@@ -58,13 +54,32 @@ async fn render(ui: Ui, filter: Filter) -> Result<Markup, OperatorError> {
         h1 { "Events" }
         (alerts(&errors))
         (filter.form(&reachable, &choice("state", "State", &filter.state, admin::State::VARIANTS.to_vec())))
+        @for service in with_failed_events {
+            div {
+                "The filter matches failed events of " (text(service)) ". "
+                (repair_button(&ui, Repair::Requeue, &Filter { service: service.clone(), ..filter.clone() }))
+            }
+        }
         @if found.is_empty() {
-            p.quiet { "No event matches." }
+            @if errors.is_empty() { p.quiet { "No event matches." } }
         } @else {
             (list(&found))
             @if found.len() == LIMIT as usize { p.quiet { "These are the newest " (LIMIT) "." } }
         }
     })
+}
+
+async fn load(operator: &Operator, filter: &Filter) -> Result<Vec<EventRow>, OperatorError> {
+    let admin::InboxFilter {
+        selection, error, ..
+    } = filter.resolve(operator).await?;
+    let filter = admin::Filter {
+        selection,
+        error,
+        state: filter.state.parse().ok(),
+        limit: LIMIT,
+    };
+    admin::list(operator, &filter).await
 }
 
 fn list(events: &[EventRow]) -> Markup {

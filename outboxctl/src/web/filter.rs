@@ -1,5 +1,7 @@
 //! The query parameters that select events, for lists and repairs alike.
 
+use std::collections::BTreeSet;
+
 use maud::{Markup, html};
 use outbox_core::admin::{self, InboxFilter, Operator, OperatorError, Selection, State, TimeBound};
 use serde::{Deserialize, Serialize};
@@ -31,6 +33,28 @@ impl Filter {
 
     pub fn includes(&self, service: &str) -> bool {
         self.service.is_empty() || self.service == service
+    }
+
+    /// The conditions in words, such as `type OrderCreated, not older than 2h`.
+    pub fn describe(&self) -> String {
+        let conditions = [
+            ("only", &self.of),
+            ("subscription", &self.subscription),
+            ("type", &self.r#type),
+            ("aggregate", &self.aggregate),
+            ("not older than", &self.since),
+            ("error contains", &self.error),
+        ];
+        let set: Vec<String> = conditions
+            .iter()
+            .filter(|(_, value)| !value.is_empty())
+            .map(|(name, value)| format!("{name} {value}"))
+            .collect();
+        if set.is_empty() {
+            "none".to_owned()
+        } else {
+            set.join(", ")
+        }
     }
 
     pub async fn resolve(&self, operator: &Operator) -> Result<InboxFilter, OperatorError> {
@@ -71,9 +95,15 @@ impl Filter {
     }
 
     pub fn form(&self, services: &[(&Operator, String)], extra_field: &Markup) -> Markup {
+        // The chosen service stays in the list while its database is down.
+        let names = services.iter().map(|(_, name)| &**name);
+        let names: BTreeSet<&str> = names
+            .chain([&*self.service])
+            .filter(|name| !name.is_empty())
+            .collect();
         html! {
-            form.filter {
-                (choice("service", "Service", &self.service, services.iter().map(|(_, name)| &**name)))
+            form #filter.filter {
+                (choice("service", "Service", &self.service, names))
                 (extra_field)
                 (input("type", "Type", &self.r#type, "any"))
                 (input("aggregate", "Aggregate", &self.aggregate, "key or type/key"))

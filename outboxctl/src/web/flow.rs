@@ -25,16 +25,22 @@ async fn render(ui: Ui) -> Result<Markup, OperatorError> {
         && services
             .iter()
             .all(|service| has_no_events(&service.database));
+    let has_all_services = errors.is_empty();
+    let is_known = has_all_services
+        && services
+            .iter()
+            .all(|service| service.broker.errors.is_empty());
     Ok(html! {
         (problems(&services, &errors))
-        @if is_empty { (first_event(ui.hint.as_deref())) } @else { (ui.backlog.chart()) }
+        @if is_empty { (first_event(ui.hint.as_deref())) } @else { (ui.backlog.chart(is_known)) }
         @for service in services.iter().filter(|service| uses_its_outbox(&service.database)) {
-            section {
+            section id={ "from-" (service.database.service) } {
                 h2 id=[service.database.stream.as_ref().map(|name| format!("stream-{name}"))] { "From " (service.database.service) }
-                (pipeline(&stages(service, &services)))
+                (pipeline(&stages(service, &services, has_all_services)))
             }
         }
         @for service in &services { (foreign_streams(service, &services)) }
+        @if !services.is_empty() { p.quiet.note { "Each rate is the average of the last minute." } }
         @for service in &services {
             (blocked_aggregates(&ui, &service.database))
             (incidents(&ui, &service.database))
@@ -109,7 +115,7 @@ fn problem_list(problems: &[&Problem]) -> Markup {
     html! { ul { @for problem in problems { li { a href=[&problem.link] { (escape(&problem.text)) } } } } }
 }
 
-fn stages(of: &ServiceStatus, services: &[ServiceStatus]) -> Vec<Stage> {
+fn stages(of: &ServiceStatus, services: &[ServiceStatus], has_all_services: bool) -> Vec<Stage> {
     let Some(name) = &of.database.stream else {
         return vec![outbox(&of.database)];
     };
@@ -117,7 +123,14 @@ fn stages(of: &ServiceStatus, services: &[ServiceStatus]) -> Vec<Stage> {
     stages.push(match &of.broker.stream {
         Some(stream) => Stage {
             name: format!("Stream {}", stream.name),
-            figure: figure(stream.messages, "messages"),
+            figure: figure(
+                stream.messages,
+                if stream.messages == 1 {
+                    "message"
+                } else {
+                    "messages"
+                },
+            ),
             details: vec![html! { (size(stream.bytes)) }],
             state: StageState::Healthy,
         },
@@ -129,8 +142,33 @@ fn stages(of: &ServiceStatus, services: &[ServiceStatus]) -> Vec<Stage> {
         },
     });
     let consumers = of.broker.stream.iter().flat_map(|stream| &stream.consumers);
-    stages.extend(consumers.map(|consumer| inbox(consumer, services)));
+    stages.extend(
+        consumers.map(|consumer| match subscriber(consumer, services) {
+            None if !has_all_services => unknown_inbox(consumer),
+            status => inbox(consumer, status),
+        }),
+    );
     stages
+}
+
+/// Returns the status of the service that `consumer` belongs to.
+fn subscriber<'a>(consumer: &ConsumerStatus, services: &'a [ServiceStatus]) -> Option<&'a Status> {
+    let subscription = (consumer.name.clone(), consumer.stream.clone());
+    services
+        .iter()
+        .map(|service| &service.database)
+        .find(|status| status.subscriptions.contains(&subscription))
+}
+
+/// The broker may have delivered everything, while thousands of events are parked or dead letters in
+/// the database that does not respond.
+fn unknown_inbox(consumer: &ConsumerStatus) -> Stage {
+    Stage {
+        name: format!("Subscription {}", consumer.name),
+        figure: html! { "unknown" },
+        details: vec![html! { (consumer.pending + consumer.ack_pending) " waiting in the broker" }],
+        state: StageState::Pending,
+    }
 }
 
 fn outbox(status: &Status) -> Stage {
@@ -178,7 +216,7 @@ fn relay(status: &Status) -> Stage {
     }
 }
 
-fn inbox(consumer: &ConsumerStatus, services: &[ServiceStatus]) -> Stage {
+fn inbox(consumer: &ConsumerStatus, subscriber: Option<&Status>) -> Stage {
     let behind = consumer.pending + consumer.ack_pending;
     let mut state = if behind > 0 {
         StageState::Waiting
@@ -187,12 +225,7 @@ fn inbox(consumer: &ConsumerStatus, services: &[ServiceStatus]) -> Stage {
     };
     let mut main_figure = figure(behind, "behind");
     let mut details = Vec::new();
-    let subscription = (consumer.name.clone(), consumer.stream.clone());
-    if let Some(status) = services
-        .iter()
-        .map(|service| &service.database)
-        .find(|status| status.subscriptions.contains(&subscription))
-    {
+    if let Some(status) = subscriber {
         let list = |path| {
             url(
                 path,
@@ -260,7 +293,7 @@ fn foreign_streams(service: &ServiceStatus, services: &[ServiceStatus]) -> Marku
                         details: vec![],
                         state: StageState::Healthy,
                     },
-                    inbox(consumer, services),
+                    inbox(consumer, Some(&service.database)),
                 ]))
             }
         }

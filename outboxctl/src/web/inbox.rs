@@ -3,8 +3,11 @@
 use axum::Router;
 use axum::extract::{Path, Query, State};
 use axum::routing::get;
+use futures::future::join_all;
 use maud::{Markup, html};
-use outbox_core::admin::{self, InboxEvent, InboxFilter, InboxTable, OperatorError};
+use outbox_core::admin::{
+    self, InboxEvent, InboxFilter, InboxMessage, InboxTable, Operator, OperatorError,
+};
 use uuid::Uuid;
 
 use super::change::repair_button;
@@ -12,8 +15,8 @@ use super::components::{
     aggregate_link, ago, alerts, error, event_link, fields, id_link, table, text, verbatim,
 };
 use super::filter::{Filter, input};
-use super::repair::Repair;
-use super::{LiveRequest, Ui};
+use super::repair::{Repair, TIMEOUTS, TIMEOUTS_ARE_KEPT};
+use super::{LiveRequest, Ui, ask};
 
 const LIMIT: i64 = 100;
 
@@ -49,32 +52,19 @@ fn repairs(inbox_table: InboxTable) -> [Repair; 2] {
 async fn list(ui: Ui, inbox_table: InboxTable, filter: Filter) -> Result<Markup, OperatorError> {
     let (reachable, errors) = ui.reachable().await;
     let [retry, _] = repairs(inbox_table);
-    let mut lists = Vec::new();
-    for (operator, service) in reachable
+    let chosen: Vec<_> = reachable
         .iter()
         .filter(|(_, service)| filter.includes(service))
-    {
-        let events = async {
-            admin::inbox_events(
-                operator,
-                inbox_table,
-                &InboxFilter {
-                    limit: Some(LIMIT),
-                    ..filter.resolve(operator).await?
-                },
-            )
-            .await
-        };
-        lists.push((
-            service,
-            events.await.map_err(|error| operator.context(error)),
-        ));
-    }
+        .collect();
+    let queries = chosen
+        .iter()
+        .map(|(operator, _)| ask(operator, load_events(operator, inbox_table, &filter)));
+    let lists = join_all(queries).await;
     Ok(html! {
         h1 { (title(inbox_table)) }
         (alerts(&errors))
         (filter.form(&reachable, &input("subscription", "Subscription", &filter.subscription, "any")))
-        @for (service, events) in lists {
+        @for ((_, service), events) in std::iter::zip(chosen, lists) { section id={ "of-" (service) } {
             h2 { (service) }
             @match events {
                 Err(error) => (alerts(&[error])),
@@ -85,8 +75,20 @@ async fn list(ui: Ui, inbox_table: InboxTable, filter: Filter) -> Result<Markup,
                     @if events.len() == LIMIT as usize { p.quiet { "These are the first " (LIMIT) "." } }
                 }
             }
-        }
+        } }
     })
+}
+
+async fn load_events(
+    operator: &Operator,
+    inbox_table: InboxTable,
+    filter: &Filter,
+) -> Result<Vec<InboxEvent>, OperatorError> {
+    let filter = InboxFilter {
+        limit: Some(LIMIT),
+        ..filter.resolve(operator).await?
+    };
+    admin::inbox_events(operator, inbox_table, &filter).await
 }
 
 fn event_table(inbox_table: InboxTable, events: &[InboxEvent]) -> Markup {
@@ -125,30 +127,41 @@ fn event_table(inbox_table: InboxTable, events: &[InboxEvent]) -> Markup {
 
 async fn show(ui: Ui, inbox_table: InboxTable, id: Uuid) -> Result<Markup, OperatorError> {
     let (reachable, mut errors) = ui.reachable().await;
-    let mut found = Vec::new();
-    for (operator, service) in reachable {
-        let filter = Filter::of(&service, id);
-        match admin::inbox_messages(operator, inbox_table, &filter.resolve(operator).await?).await {
+    let by_id = InboxFilter {
+        selection: admin::Selection::of(vec![id]),
+        ..InboxFilter::default()
+    };
+    let queries = reachable.iter().map(|(operator, _)| {
+        ask(
+            operator,
+            admin::inbox_messages(operator, inbox_table, &by_id),
+        )
+    });
+    let mut found: Vec<(Filter, InboxMessage)> = Vec::new();
+    for ((_, service), answer) in std::iter::zip(&reachable, join_all(queries).await) {
+        match answer {
             Ok(rows) => found.extend(rows.into_iter().map(|row| {
-                (
-                    Filter {
-                        subscription: row.event.consumer.clone(),
-                        ..filter.clone()
-                    },
-                    row,
-                )
+                let filter = Filter {
+                    subscription: row.event.consumer.clone(),
+                    ..Filter::of(service, id)
+                };
+                (filter, row)
             })),
-            Err(error) => errors.push(operator.context(error)),
+            Err(error) => errors.push(error),
         }
     }
+    let [retry, discard] = repairs(inbox_table);
     Ok(html! {
         h1 { (title(inbox_table)) }
         (alerts(&errors))
-        @if found.is_empty() { p { "Not found. The event may have been applied or discarded." } }
+        @if found.is_empty() && errors.is_empty() { p { "Not found. The event may have been retried, applied or discarded." } }
         @for (filter, row) in found {
             h2 { "Subscription " (text(&filter.subscription)) " of " (filter.service) }
-            @for repair in repairs(inbox_table) { (repair_button(&ui, repair, &filter)) " " }
+            @let is_timeout = filter.subscription == TIMEOUTS;
+            (repair_button(&ui, retry, &filter)) " "
+            @if !is_timeout { (repair_button(&ui, discard, &filter)) " " }
             @if let Some(id) = row.event.event_id { "Timeline " (event_link(id)) }
+            @if is_timeout { p.quiet { (TIMEOUTS_ARE_KEPT) } }
             (fields(&row.event))
             h3 { "Headers" }
             (fields(&row.message.headers))

@@ -12,12 +12,16 @@ use axum::response::{IntoResponse, Response};
 use futures::{Stream, stream};
 use maud::{Markup, html};
 use outbox_core::telemetry::error_chain;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{Ui, layout};
 
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The limit for a whole page. It is above the limits for one database, so that a page which asks
+/// each database by itself can still show the others.
+const RENDER_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Limits database load: a viewer waits this many times as long as rendering took.
 pub(super) const IDLE_FACTOR: u32 = 10;
@@ -61,7 +65,7 @@ impl LiveRequest {
             // nginx would otherwise hold the changes back until its buffer is full.
             return ([("x-accel-buffering", "no")], events).into_response();
         }
-        let content = content(render(ui.clone()).await);
+        let content = content(render(ui.clone())).await;
         layout::page(&ui, &self.path, title, true, &content).into_response()
     }
 }
@@ -80,7 +84,7 @@ where
             loop {
                 sleep(pause).await;
                 let started_at = Instant::now();
-                let fresh = content(render(ui.clone()).await).into_string();
+                let fresh = content(render(ui.clone())).await.into_string();
                 pause = (started_at.elapsed() * IDLE_FACTOR)
                     .clamp(MIN_REFRESH_INTERVAL, MAX_REFRESH_INTERVAL);
                 if fresh != shown {
@@ -94,15 +98,19 @@ where
     )
 }
 
-fn content(rendered: Result<Markup, impl Into<Box<dyn Error + Send + Sync>>>) -> Markup {
-    rendered.unwrap_or_else(|error| {
-        let error = error.into();
-        html! {
-            section.notice.stuck {
-                h1 { "Unavailable" }
-                p { (error_chain(&*error)) }
-                p.quiet { "Retrying automatically." }
-            }
+async fn content<E: Into<Box<dyn Error + Send + Sync>>>(
+    render: impl Future<Output = Result<Markup, E>>,
+) -> Markup {
+    let reason = match timeout(RENDER_TIMEOUT, render).await {
+        Ok(Ok(content)) => return content,
+        Ok(Err(error)) => error_chain(&*error.into()),
+        Err(_elapsed) => format!("no response within {RENDER_TIMEOUT:?}"),
+    };
+    html! {
+        section.notice.stuck {
+            h1 { "Unavailable" }
+            p { "The state is unknown: " (reason) }
+            p.quiet { "Retrying automatically." }
         }
-    })
+    }
 }

@@ -13,6 +13,7 @@ mod filter;
 mod flow;
 mod guard;
 mod inbox;
+mod jobs;
 mod layout;
 mod live;
 mod pipeline;
@@ -24,8 +25,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
-use axum::middleware::from_fn_with_state;
+use axum::middleware::{from_fn_with_state, map_response_with_state};
 use axum::response::{IntoResponse, Redirect};
 use axum::routing::get;
 pub use backlog::sample_backlog;
@@ -39,7 +41,10 @@ pub use pipeline::{Stage, StageState, pipeline};
 
 use crate::status::ServiceStatus;
 
+/// How long a database may take to say its name.
 const DATABASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a database may take for the queries of one page.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 const BROKER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The web UI for any number of services.
@@ -54,6 +59,7 @@ pub struct Ui {
     /// Tells the visitor of an empty system how to cause the first event.
     hint: Option<String>,
     backlog: backlog::BacklogHistory,
+    jobs: jobs::Jobs,
 }
 
 impl fmt::Debug for Ui {
@@ -75,6 +81,7 @@ impl Ui {
             allow_changes: false,
             hint: None,
             backlog: backlog::BacklogHistory::default(),
+            jobs: jobs::Jobs::default(),
         }
     }
 
@@ -141,10 +148,11 @@ impl Ui {
     /// Returns the status of each service that responds, and the errors of the others.
     async fn statuses(&self) -> (Vec<ServiceStatus>, Vec<OperatorError>) {
         let (reachable, mut errors) = self.reachable().await;
-        let queries = reachable.iter().map(async |(service, _)| {
-            ServiceStatus::load(service, &self.broker, BROKER_TIMEOUT)
-                .await
-                .map_err(|error| service.context(error))
+        let queries = reachable.iter().map(|(service, _)| {
+            ask(
+                service,
+                ServiceStatus::load(service, &self.broker, BROKER_TIMEOUT),
+            )
         });
         let mut statuses = Vec::new();
         for result in join_all(queries).await {
@@ -163,19 +171,17 @@ impl Ui {
 
     /// Adds the caller's routes, behind the same access checks.
     pub fn routes_with(self, home: Router<Self>) -> Router {
-        let changes = Router::new().route("/change", get(change::preview).post(change::confirm));
-        let changes = if self.allow_changes {
-            changes
-        } else {
-            Router::new()
-        };
-        home.merge(changes)
+        let pages = change::routes(&self)
             .route("/flow", get(flow::page))
             .route("/events", get(events::page))
             .route("/timeline", get(timeline::page))
             .merge(inbox::routes(InboxTable::DeadLetters))
             .merge(inbox::routes(InboxTable::Parked))
             .route("/actions", get(actions::page))
+            .route("/actions/{id}", get(actions::details))
+            .fallback(async || StatusCode::NOT_FOUND)
+            .layer(map_response_with_state(self.clone(), layout::error_page));
+        home.merge(pages)
             .route(
                 "/style.css",
                 get(|| file("text/css", include_str!("style.css"))),
@@ -192,6 +198,16 @@ impl Ui {
             .layer(from_fn_with_state(self.access.clone(), guard::guard))
             .with_state(self)
     }
+}
+
+/// Waits for a page's query of one database. Without the limit, a query that waits for a lock would
+/// keep the page at its last state, which may well be "No problems".
+async fn ask<T>(
+    operator: &Operator,
+    query: impl Future<Output = Result<T, OperatorError>>,
+) -> Result<T, OperatorError> {
+    let answer = with_timeout(QUERY_TIMEOUT, query).await;
+    answer.map_err(|error| operator.context(error))
 }
 
 async fn file(kind: &'static str, text: &'static str) -> impl IntoResponse {

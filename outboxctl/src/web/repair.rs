@@ -1,16 +1,29 @@
 //! The repairs of the web UI.
 
+use std::time::Duration;
+
 use maud::{Markup, html};
 use outbox_core::admin::{
-    DryRun, Impact, InboxEvent, InboxTable, Incident, Operator, OperatorError, Repaired,
-    Resolution, Resolved,
+    self, DryRun, Impact, InboxEvent, InboxFilter, InboxTable, Incident, Operator, OperatorError,
+    Repaired, Resolution, Resolved, Selection, State, TimeBound,
 };
-use outbox_core::{Broker, admin};
 use serde::Deserialize;
 use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
 
-use super::components::{escape, table, text};
+use super::Ui;
+use super::components::{escape, event_link, table, text};
 use super::filter::Filter;
+use crate::format::{self, counted};
+
+/// How many events a summary lists.
+const MAX_ROWS: usize = 100;
+
+/// The name under which a service's timeouts are parked, and become dead letters.
+pub(super) const TIMEOUTS: &str = "timeouts";
+
+pub(super) const TIMEOUTS_ARE_KEPT: &str = "The web UI discards no timeout, because a timeout may be all that \
+    follows up on a payment. \"Cancel a timeout\" in the runbook says when outboxctl may discard one.";
 
 const EVENTS_PER_SECOND: u32 = 500;
 
@@ -29,9 +42,42 @@ pub(super) enum Repair {
     Resolve,
 }
 
+/// What a repair has done, or would do.
+#[derive(Clone)]
 pub(super) struct RepairReport {
-    pub(super) count: i64,
-    pub(super) summary: Markup,
+    pub count: i64,
+    pub summary: Markup,
+}
+
+/// What an operator sees before a repair. The repair changes nothing but this.
+pub(super) struct Preview {
+    pub operator: Operator,
+    pub repair: Repair,
+    pub filter: Filter,
+    pub count: i64,
+    pub summary: Markup,
+    target: Target,
+}
+
+/// What a preview has found. Its filter may match more by the time of the confirmation.
+enum Target {
+    Inbox(Box<InboxEvents>),
+    /// The failed events, by their ids.
+    Failed(Selection),
+    /// The published events, up to the time of the preview.
+    Published(Selection),
+    /// The leases of this worker.
+    Leases(String),
+    MissingEvents,
+    /// The open incidents of this kind.
+    Incidents(String),
+}
+
+struct InboxEvents {
+    inbox_table: InboxTable,
+    resolution: Resolution,
+    filter: InboxFilter,
+    events: Vec<InboxEvent>,
 }
 
 impl Repair {
@@ -44,6 +90,29 @@ impl Repair {
             Self::Discard | Self::DiscardParked => "Discard",
             Self::Republish => "Republish",
             Self::Resolve => "Resolve",
+        }
+    }
+
+    pub(super) fn past_tense(self) -> &'static str {
+        match self {
+            Self::Requeue => "Requeued",
+            Self::Release => "Released",
+            Self::Replay => "Published again",
+            Self::Retry | Self::RetryParked => "Retried",
+            Self::Discard | Self::DiscardParked => "Discarded",
+            Self::Republish => "Republished",
+            Self::Resolve => "Resolved",
+        }
+    }
+
+    /// Such as "2 dead letters".
+    pub(super) fn counted(self, count: i64) -> String {
+        match self {
+            Self::Retry | Self::Discard => counted(count, "dead letter"),
+            Self::RetryParked | Self::DiscardParked => counted(count, "parked event"),
+            Self::Requeue => counted(count, "failed event"),
+            Self::Release | Self::Replay | Self::Republish => counted(count, "event"),
+            Self::Resolve => counted(count, "finding"),
         }
     }
 
@@ -72,154 +141,311 @@ impl Repair {
             }
         }
     }
+}
 
-    pub(super) async fn run(
-        self,
-        operator: &Operator,
-        services: &[Operator],
-        broker: &Broker,
-        filter: &Filter,
-        dry_run: DryRun,
-    ) -> Result<RepairReport, OperatorError> {
-        let resolve = async |inbox_table, resolution| {
-            Ok(admin::resolve(
-                operator,
-                inbox_table,
-                resolution,
-                &filter.resolve(operator).await?,
-                dry_run,
-                |_, _| {},
-            )
-            .await?
-            .into())
+impl Preview {
+    pub(super) async fn load(
+        ui: &Ui,
+        operator: Operator,
+        repair: Repair,
+        filter: Filter,
+    ) -> Result<Self, OperatorError> {
+        let mut target = Target::find(&operator, repair, &filter).await?;
+        let RepairReport { count, summary } = match &mut target {
+            Target::Inbox(selected) => selected.preview(&operator).await?,
+            target => {
+                let dry_run = target.execute(ui, &operator, DryRun::Yes, |_| {});
+                dry_run.await?
+            }
         };
-        match self {
-            Self::Requeue => Ok(admin::requeue(
-                operator,
-                &filter.resolve(operator).await?.selection,
-                Some(&*filter.error).filter(|text| !text.is_empty()),
-                dry_run,
-            )
-            .await?
-            .into()),
-            Self::Release => Ok(admin::release(operator, &filter.of, dry_run).await?.into()),
-            Self::Retry => resolve(InboxTable::DeadLetters, Resolution::Retry).await,
-            Self::Discard => resolve(InboxTable::DeadLetters, Resolution::Discard).await,
-            Self::RetryParked => resolve(InboxTable::Parked, Resolution::Retry).await,
-            Self::DiscardParked => resolve(InboxTable::Parked, Resolution::Discard).await,
-            Self::Replay => replay(operator, broker, filter, dry_run).await,
-            Self::Republish => {
-                let peers: Vec<_> = services
-                    .iter()
-                    .map(|service| service.clone().with_name(operator.name()))
-                    .collect();
-                let result =
-                    admin::republish(operator, &peers.iter().collect::<Vec<_>>(), broker, dry_run)
-                        .await?;
-                let summary = html! {
-                    p { (result.events) " events that the stream lost or a consumer missed." }
-                    @for reason in &result.unrepaired { p.error { (escape(reason)) } }
-                };
-                Ok(RepairReport {
-                    count: result.events as i64,
-                    summary,
-                })
-            }
-            Self::Resolve => {
-                let report = admin::resolve_incidents(operator, &filter.of, dry_run).await?;
-                let rows = report.lost_changes.iter().map(|row| {
-                    [
-                        text(&row.aggregate_type),
-                        text(&row.aggregate_id),
-                        text(row.events.join(", ")),
-                    ]
+        Ok(Self {
+            operator,
+            repair,
+            filter,
+            count,
+            summary,
+            target,
+        })
+    }
+
+    /// Makes the change under the operator's `name`, and calls `progress` with the number of events
+    /// that it has worked through.
+    pub(super) async fn run(
+        &self,
+        ui: &Ui,
+        name: &str,
+        progress: impl FnMut(usize) + Send,
+    ) -> Result<RepairReport, OperatorError> {
+        let operator = self.operator.clone().with_name(name);
+        // These repairs cannot be limited to a list of events, so they run only if their preview
+        // still holds.
+        if let Target::Leases(_) | Target::MissingEvents | Target::Incidents(_) = self.target {
+            let now = self
+                .target
+                .execute(ui, &operator, DryRun::Yes, |_| {})
+                .await?;
+            if now.summary.0 != self.summary.0 {
+                return Ok(RepairReport {
+                    count: 0,
+                    summary: html! { p.error { "The data has changed since the preview. Open the repair again." } },
                 });
-                let summary = html! { (incident_table(&report.incidents)) @if rows.len() > 0 { (table(["Aggregate", "Key", "Lost changes"], rows)) } };
-                Ok(RepairReport {
-                    count: (report.incidents.len() + report.lost_changes.len()) as i64,
-                    summary,
-                })
             }
+        }
+        self.target
+            .execute(ui, &operator, DryRun::No, progress)
+            .await
+    }
+
+    /// The event of a repair that concerns only one.
+    pub(super) fn event_id(&self) -> Option<Uuid> {
+        match &self.target {
+            Target::Inbox(selected) if selected.events.len() == 1 => selected.events[0].event_id,
+            Target::Failed(_) | Target::Published(_) => self.filter.of.parse().ok(),
+            _ => None,
         }
     }
 }
 
-async fn replay(
-    operator: &Operator,
-    broker: &Broker,
-    filter: &Filter,
-    dry_run: DryRun,
-) -> Result<RepairReport, OperatorError> {
-    let selection = filter.resolve(operator).await?.selection;
-    let impact = admin::published(operator, &selection, None).await?;
-    if dry_run == DryRun::No {
-        let replayed = admin::replay(
-            operator,
-            broker,
-            &selection,
-            None,
-            EVENTS_PER_SECOND,
-            &CancellationToken::new(),
-            |_, _| {},
-        )
-        .await?;
-        if let Some(reason) = replayed.interrupted {
-            let summary = html! { p.error { "It stopped after " (replayed.sent) " events: " (escape(&reason)) } };
-            return Ok(RepairReport {
-                count: replayed.sent as i64,
-                summary,
-            });
+impl Target {
+    async fn find(
+        operator: &Operator,
+        repair: Repair,
+        filter: &Filter,
+    ) -> Result<Self, OperatorError> {
+        let (inbox_table, resolution) = match repair {
+            Repair::Retry => (InboxTable::DeadLetters, Resolution::Retry),
+            Repair::Discard => (InboxTable::DeadLetters, Resolution::Discard),
+            Repair::RetryParked => (InboxTable::Parked, Resolution::Retry),
+            Repair::DiscardParked => (InboxTable::Parked, Resolution::Discard),
+            Repair::Requeue => return Ok(Self::Failed(failed_events(operator, filter).await?)),
+            Repair::Replay => {
+                return Ok(Self::Published(Selection {
+                    until: Some(operator.at(TimeBound::Ago(Duration::ZERO)).await?),
+                    ..filter.resolve(operator).await?.selection
+                }));
+            }
+            Repair::Release => return Ok(Self::Leases(filter.of.clone())),
+            Repair::Republish => return Ok(Self::MissingEvents),
+            Repair::Resolve => return Ok(Self::Incidents(filter.of.clone())),
+        };
+        let filter = filter.resolve(operator).await?;
+        Ok(Self::Inbox(Box::new(InboxEvents {
+            inbox_table,
+            resolution,
+            events: admin::inbox_events(operator, inbox_table, &filter).await?,
+            filter,
+        })))
+    }
+
+    async fn execute(
+        &self,
+        ui: &Ui,
+        operator: &Operator,
+        dry_run: DryRun,
+        progress: impl FnMut(usize) + Send,
+    ) -> Result<RepairReport, OperatorError> {
+        match self {
+            Self::Inbox(selected) => {
+                let result = selected.resolve(operator, dry_run, progress).await?;
+                Ok(inbox_report(&result, selected.events.len()))
+            }
+            Self::Failed(ids) => Ok(admin::requeue(operator, ids, None, dry_run).await?.into()),
+            Self::Published(selection) => replay(ui, operator, selection, dry_run, progress).await,
+            Self::Leases(worker) => Ok(admin::release(operator, worker, dry_run).await?.into()),
+            Self::MissingEvents => republish(ui, operator, dry_run).await,
+            Self::Incidents(kind) => resolve_incidents(operator, kind, dry_run).await,
         }
     }
+}
+
+impl InboxEvents {
+    /// Makes a dry run, and keeps only the events that it accepts. An event that the preview shows
+    /// as refused must not change, even if the reason is gone by the time of the confirmation.
+    async fn preview(&mut self, operator: &Operator) -> Result<RepairReport, OperatorError> {
+        let listed = self.events.len();
+        if self.resolution == Resolution::Discard {
+            self.events.retain(|event| event.consumer != TIMEOUTS);
+        }
+        let result = self.resolve(operator, DryRun::Yes, |_| {}).await?;
+        let mut report = inbox_report(&result, self.events.len());
+        if self.events.len() < listed {
+            report.summary = html! { p.error { (TIMEOUTS_ARE_KEPT) } (report.summary) };
+        }
+        self.events = result.resolved;
+        Ok(report)
+    }
+
+    async fn resolve(
+        &self,
+        operator: &Operator,
+        dry_run: DryRun,
+        mut progress: impl FnMut(usize) + Send,
+    ) -> Result<Resolved, OperatorError> {
+        admin::resolve_events(
+            operator,
+            self.inbox_table,
+            self.resolution,
+            &self.filter,
+            &self.events,
+            dry_run,
+            |done, _| progress(done),
+        )
+        .await
+    }
+}
+
+async fn failed_events(operator: &Operator, filter: &Filter) -> Result<Selection, OperatorError> {
+    let InboxFilter {
+        selection, error, ..
+    } = filter.resolve(operator).await?;
+    let filter = admin::Filter {
+        state: Some(State::Failed),
+        selection,
+        error,
+        limit: i64::MAX,
+    };
+    let events = admin::list(operator, &filter).await?;
+    Ok(Selection {
+        ids: Some(events.iter().map(|event| event.event_id).collect()),
+        ..filter.selection
+    })
+}
+
+async fn replay(
+    ui: &Ui,
+    operator: &Operator,
+    selection: &Selection,
+    dry_run: DryRun,
+    mut progress: impl FnMut(usize) + Send,
+) -> Result<RepairReport, OperatorError> {
+    if dry_run == DryRun::Yes {
+        let impact = admin::published(operator, selection, None).await?;
+        return Ok(RepairReport {
+            count: impact.total.events,
+            summary: impact_table(&impact),
+        });
+    }
+    let replayed = admin::replay(
+        operator,
+        &ui.broker,
+        selection,
+        None,
+        EVENTS_PER_SECOND,
+        &CancellationToken::new(),
+        |sent, _| progress(sent),
+    )
+    .await?;
     Ok(RepairReport {
-        count: impact.total.events,
-        summary: impact_table(&impact),
+        count: replayed.sent as i64,
+        summary: html! { @if let Some(reason) = &replayed.interrupted { p.error { "The replay stopped: " (escape(reason)) } } },
+    })
+}
+
+async fn republish(
+    ui: &Ui,
+    operator: &Operator,
+    dry_run: DryRun,
+) -> Result<RepairReport, OperatorError> {
+    let peers: Vec<_> = ui
+        .services
+        .iter()
+        .map(|service| service.clone().with_name(operator.name()))
+        .collect();
+    let peers: Vec<&Operator> = peers.iter().collect();
+    let result = admin::republish(operator, &peers, &ui.broker, dry_run).await?;
+    let count = result.events as i64;
+    let summary = html! {
+        p { (format::events(count)) " that the stream lost or a consumer missed." }
+        @for reason in &result.unrepaired { p.error { (escape(reason)) } }
+    };
+    Ok(RepairReport { count, summary })
+}
+
+async fn resolve_incidents(
+    operator: &Operator,
+    kind: &str,
+    dry_run: DryRun,
+) -> Result<RepairReport, OperatorError> {
+    let report = admin::resolve_incidents(operator, kind, dry_run).await?;
+    let rows = report.lost_changes.iter().map(|row| {
+        [
+            text(&row.aggregate_type),
+            text(&row.aggregate_id),
+            text(row.events.join(", ")),
+        ]
+    });
+    let summary = html! {
+        (incident_table(&report.incidents))
+        @if rows.len() > 0 { (table(["Aggregate", "Key", "Lost changes"], rows)) }
+    };
+    Ok(RepairReport {
+        count: (report.incidents.len() + report.lost_changes.len()) as i64,
+        summary,
     })
 }
 
 impl From<Repaired> for RepairReport {
-    fn from(
-        Repaired {
-            impact, successors, ..
-        }: Repaired,
-    ) -> Self {
+    fn from(result: Repaired) -> Self {
         let summary = html! {
-            (impact_table(&impact))
-            @if successors > 0 { p { "This unblocks " (crate::format::events(successors as i64)) "." } }
+            (changed_meanwhile(result.refused.len()))
+            @if result.successors > 0 { p { "This unblocks " (format::events(result.successors as i64)) "." } }
+            @if result.impact.total.events > 0 { (impact_table(&result.impact)) }
         };
         Self {
-            count: impact.total.events,
+            count: result.impact.total.events,
             summary,
         }
     }
 }
 
-impl From<Resolved> for RepairReport {
-    fn from(result: Resolved) -> Self {
-        let row = |event: &InboxEvent| {
-            [
-                text(event.event_type.as_deref().unwrap_or("malformed")),
-                text(event.event_id.unwrap_or(event.id)),
-                text(&event.consumer),
-                text(&event.reason),
-            ]
-        };
-        let columns = ["Type", "Event", "Subscription", "Reason"];
-        let summary = html! {
-            (table(columns, result.resolved.iter().map(row)))
-            @if !result.waiting.is_empty() {
-                p { "These events wait behind them, and will follow:" }
-                (table(columns, result.waiting.iter().map(row)))
-            }
-            @for (event, reason) in &result.refused { p.error { (event.id) ": " (escape(reason)) } }
-            @for (aggregate, first, last) in &result.skipped {
-                p.error { "The sequences " (first) " to " (last) " of " (escape(aggregate)) " never arrived and are skipped." }
-            }
-        };
-        Self {
-            count: result.resolved.len() as i64,
-            summary,
+fn changed_meanwhile(count: usize) -> Markup {
+    html! {
+        @if count > 0 {
+            p.error { "A service or another operator has dealt with " (format::events(count as i64)) " since the preview." }
         }
+    }
+}
+
+/// Reports on a retry or a discard of `selected` events.
+fn inbox_report(result: &Resolved, selected: usize) -> RepairReport {
+    let summary = html! {
+        (changed_meanwhile(selected - result.resolved.len() - result.refused.len()))
+        @for (aggregate, first, last) in result.skipped.iter().take(MAX_ROWS) {
+            p.error { "The sequences " (first) " to " (last) " of " (escape(aggregate)) " never arrived and are skipped." }
+        }
+        @if result.skipped.len() > MAX_ROWS {
+            p.error { "The same goes for " (counted((result.skipped.len() - MAX_ROWS) as i64, "more gap")) "." }
+        }
+        @if !result.refused.is_empty() {
+            h2 { "Refused: " (result.refused.len()) }
+            (event_table(result.refused.iter().map(|(event, reason)| (event, reason))))
+            @if !result.resolved.is_empty() { h2 { "Accepted: " (result.resolved.len()) } }
+        }
+        @if !result.resolved.is_empty() { (event_table(result.resolved.iter().map(|event| (event, &event.reason)))) }
+        @if !result.waiting.is_empty() {
+            h2 { "Waiting behind them, and next to take effect: " (result.waiting.len()) }
+            (event_table(result.waiting.iter().map(|event| (event, &event.reason))))
+        }
+    };
+    RepairReport {
+        count: result.resolved.len() as i64,
+        summary,
+    }
+}
+
+fn event_table<'a>(events: impl ExactSizeIterator<Item = (&'a InboxEvent, &'a String)>) -> Markup {
+    let count = events.len();
+    let rows = events.take(MAX_ROWS).map(|(event, reason)| {
+        [
+            text(event.event_type.as_deref().unwrap_or("malformed")),
+            event.event_id.map_or_else(|| text(event.id), event_link),
+            text(&event.consumer),
+            text(reason),
+        ]
+    });
+    html! {
+        (table(["Type", "Event", "Subscription", "Reason"], rows))
+        @if count > MAX_ROWS { p.quiet { "These are the first " (MAX_ROWS) " of " (count) "." } }
     }
 }
 
@@ -235,8 +461,7 @@ fn incident_table(incidents: &[Incident]) -> Markup {
 }
 
 fn impact_table(impact: &Impact) -> Markup {
-    let time =
-        |time: &Option<String>| html! { @if let Some(time) = time { (crate::format::time(time)) } };
+    let time = |time: &Option<String>| html! { @if let Some(at) = time { time datetime=(at) { (format::time(at)) } } };
     table(
         ["Type", "Events", "Aggregates", "Oldest", "Newest"],
         impact.types.iter().map(|part| {

@@ -29,8 +29,8 @@ function listen() {
   }
 }
 
-// `update` matches rows by their position, so each new event moves every id down by a row. You would
-// then copy or open another event than you meant to. So an update waits while you might do either.
+// Each new event moves the rows below it down. You would then copy or open another event than you
+// meant to. So an update waits while you might do either.
 function showPending() {
   if (pending === undefined) return;
   const isInUse = !getSelection().isCollapsed || content.querySelector("table:hover a") !== null;
@@ -46,10 +46,9 @@ function show(html) {
   update(content, fresh);
 }
 
-// Changes only what differs, so that focus and open details stay.
+// Changes only what differs, so that the focus, typed text and open details stay.
 function update(old, fresh) {
   if (old.isEqualNode(fresh)) return;
-  if (old.nodeName !== fresh.nodeName || old.id !== fresh.id) return old.replaceWith(fresh);
   if (old.nodeType !== Node.ELEMENT_NODE) {
     old.data = fresh.data;
     return;
@@ -60,13 +59,23 @@ function update(old, fresh) {
   for (const { name, value } of fresh.attributes) {
     if (old.getAttribute(name) !== value) old.setAttribute(name, value);
   }
-  const children = [...fresh.childNodes];
-  while (old.childNodes.length > children.length) old.lastChild.remove();
-  children.forEach((child, index) => {
-    const place = old.childNodes[index];
-    if (place) update(place, child);
-    else old.append(child);
-  });
+  const unused = Map.groupBy(old.childNodes, key);
+  const pairs = [...fresh.childNodes].map((child) => [unused.get(key(child))?.shift(), child]);
+  for (const node of [...unused.values()].flat()) node.remove();
+  // A node that is moved loses the focus, so the new nodes go around those that stay.
+  let next = old.firstChild;
+  for (const [kept, child] of pairs) {
+    if (kept === next) next = next.nextSibling;
+    else old.insertBefore(kept ?? child, next);
+    if (kept) update(kept, child);
+  }
+}
+
+// Two nodes with the same key show the same thing. A row is known by its first link or its button's
+// form. By its position alone, a focused "Requeue" would pass to another event when a row is added.
+function key(node) {
+  const own = node.nodeName === "TR" ? node.querySelector("a, [name=of]") : null;
+  return [node.nodeName, node.id, own?.href ?? own?.value].join(" ");
 }
 
 if ("live" in content.dataset) {

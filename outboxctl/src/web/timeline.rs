@@ -143,7 +143,7 @@ fn payload(ui: &Ui, service: &str, event: &EventRow) -> Markup {
         _ => Markup::default(),
     };
     html! {
-        details {
+        details id=(event.event_id) {
             summary {
                 b { (escape(&event.event_type)) } " " (state(&event.state)) " "
                 span.quiet { (escape(&event.aggregate_type)) " " (escape(&event.aggregate_id)) ", sequence " (event.aggregate_sequence) }

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)] // a helper of tests fails its test
 
 mod audit;
+mod bulk;
 mod commands;
 mod erase;
 mod errors;
@@ -22,3 +23,6 @@ mod ui_changes;
 mod ui_escaping;
 mod ui_flow;
 mod ui_live;
+mod ui_outages;
+mod ui_repairs;
+mod ui_support;

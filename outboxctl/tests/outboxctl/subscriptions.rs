@@ -126,28 +126,21 @@ async fn each_subscription_is_named_filtered_and_retried_separately() {
         assert_eq!((rows, links), (count, count), "{queue} {name} {value}");
     }
 
-    // An invalid filter and an outdated preview retry nothing.
-    for (filter, remaining) in [
-        ("since=soon", 2),
-        ("of=7", 2),
-        ("error=down", 2),
-        ("subscription=ledger", 1),
-    ] {
-        UiServer::status(
-            ui.confirm(&format!("service=things&repair=retry&{filter}"), 1)
-                .bearer_auth(TOKEN),
-        )
-        .await;
-        assert_eq!(
-            ctl.json(&["dead-letters", "list"])
-                .await
-                .as_array()
-                .unwrap()
-                .len(),
-            remaining,
-            "{filter}"
+    for filter in ["since=soon", "of=7"] {
+        let preview = format!("/change?service=things&repair=retry&{filter}");
+        let page = load_page(&ui, &preview).await;
+        assert!(
+            page.contains("invalid") && !page.contains("Retry 1"),
+            "{page}"
         );
     }
+    let job = ui
+        .preview("service=things&repair=retry&subscription=ledger")
+        .await;
+    UiServer::status(ui.confirm(&job, "eve").bearer_auth(TOKEN)).await;
+    ui.await_text(&job, "Retried 1 of 1").await;
+    let remaining = ctl.json(&["dead-letters", "list"]).await;
+    assert_eq!(remaining.as_array().unwrap().len(), 1);
     let (_, retried) = ctl
         .dry_run_then_apply(&["parked", "retry", "--subscription", "ledger"])
         .await;

@@ -52,13 +52,11 @@ async fn the_ui_refuses_other_sites_and_changes_nothing_unless_allowed() {
     let closed = UiServer::start(&ctl, &[]).await;
     let open = UiServer::start(&ctl, &WITH_CHANGES).await;
     let before = snapshot(&ctl.db).await;
-    let post = |ui: &UiServer, token| {
-        ui.confirm("service=things&repair=requeue", 1)
-            .basic_auth("eve", Some(token))
-    };
+    let job = open.preview("service=things&repair=requeue").await;
+    let post = |ui: &UiServer, token| ui.confirm(&job, "eve").basic_auth("eve", Some(token));
     assert_eq!(
         UiServer::status(post(&closed, TOKEN)).await,
-        StatusCode::NOT_FOUND
+        StatusCode::FORBIDDEN
     );
     let foreign = post(&open, TOKEN).header("origin", "https://attacker.example");
     assert_eq!(UiServer::status(foreign).await, StatusCode::FORBIDDEN);
@@ -97,6 +95,7 @@ async fn the_ui_refuses_other_sites_and_changes_nothing_unless_allowed() {
         StatusCode::OK,
         "the same form from the page itself works"
     );
+    open.await_text(&job, "Requeued 1 of 1").await;
     assert_eq!(ctl.last_action().await.0, "eve");
 }
 
@@ -109,7 +108,7 @@ async fn an_unreachable_database_hides_no_other_service() {
     for (path, expected) in [
         ("/flow", "From things"),
         ("/events", "ThingHappened"),
-        ("/actions", "No operator"),
+        ("/actions", "is unknown"),
     ] {
         let text = ui.get(path).await;
         assert!(
@@ -213,8 +212,9 @@ async fn reading_needs_the_token_and_failed_logins_are_logged() {
 async fn a_form_of_another_site_or_port_is_refused() {
     let (_outbox, ctl) = failed_event().await;
     let ui = UiServer::start(&ctl, &WITH_CHANGES).await;
+    let job = ui.preview("service=things&repair=requeue").await;
     let post_from = |origin: &str| {
-        let form = ui.confirm("service=things&repair=requeue", 1);
+        let form = ui.confirm(&job, "eve");
         UiServer::status(form.bearer_auth(TOKEN).header("origin", origin))
     };
     for origin in ["http://127.0.0.1:1", "https://attacker.example", "null"] {

@@ -4,7 +4,7 @@ use axum::Router;
 use axum::http::StatusCode;
 use test_support::browser::Browser;
 use test_support::outboxctl::published_outbox;
-use test_support::things::WAIT_TIMEOUT;
+use test_support::things::{WAIT_TIMEOUT, run};
 use test_support::ui_server::UiServer;
 use test_support::{FakeServer, Proxy, eventually};
 use tokio::time::timeout;
@@ -80,5 +80,51 @@ async fn a_page_reconnects_after_a_proxy_has_responded_with_502() {
     let event = outbox.append(Uuid::now_v7(), 1).await;
     browser.finds(&format!("td a[href*='{event}']")).await;
     browser.finds("#connection[hidden]").await;
+    browser.close().await;
+}
+
+#[tokio::test]
+#[ignore = "needs Chromium"]
+async fn an_update_keeps_the_focus_on_its_row_and_the_text_in_the_filter() {
+    let browser = Browser::start().await;
+    let (outbox, ctl) = published_outbox(1).await;
+    let ui = UiServer::start(&ctl, &[]).await;
+    browser.open(ui.url("/events")).await;
+    browser.finds("td a").await;
+    browser.write("error", "half a thou").await;
+    let focus = "document.querySelector('td a').focus(); return document.activeElement.href";
+    let link = browser.run_script(focus).await;
+
+    let event = outbox.append(Uuid::now_v7(), 1).await;
+    browser.finds(&format!("td a[href*='{event}']")).await;
+    let focused = "return document.activeElement.href";
+    assert_eq!(browser.run_script(focused).await, link);
+
+    // An alert appears above the filter.
+    run(&outbox.db, "ALTER TABLE outbox_deliveries RENAME TO gone").await;
+    browser.finds("[role=alert]").await;
+    let typed = "return document.querySelector('[name=error]').value";
+    assert_eq!(browser.run_script(typed).await, "half a thou");
+    browser.close().await;
+}
+
+#[tokio::test]
+#[ignore = "needs Chromium"]
+async fn a_long_error_does_not_break_the_words_of_other_columns() {
+    let browser = Browser::start().await;
+    let (outbox, ctl) = published_outbox(1).await;
+    let add_error = "UPDATE outbox_deliveries SET last_error = repeat('the broker refused ', 50)";
+    run(&outbox.db, add_error).await;
+    let ui = UiServer::start(&ctl, &[]).await;
+    browser.emulate(1280, "light").await;
+    browser.open(ui.url("/events")).await;
+    browser.shows("ThingHappened").await;
+
+    let lines = "const range = new Range();
+                 range.selectNodeContents(document.querySelector('td[data-name=Type] div'));
+                 return range.getClientRects().length";
+    assert_eq!(browser.run_script(lines).await, 1);
+    assert!(!browser.is_too_wide().await);
+    browser.save_screenshot("events-long-error").await;
     browser.close().await;
 }

@@ -174,7 +174,7 @@ impl Ctl {
 
     /// What is in the audit log, oldest first: who, what, how many, whether it ended, details.
     pub async fn actions(&self) -> Vec<(String, String, i64, bool, Value)> {
-        let query = "SELECT operator, command, event_count, ended_at IS NOT NULL, details FROM operator_actions ORDER BY action_id";
+        let query = "SELECT operator, command, event_count, ended_at IS NOT NULL, details FROM operator_actions WHERE part_of IS NULL ORDER BY action_id";
         sqlx::query_as(query).fetch_all(&self.db).await.unwrap()
     }
 

@@ -76,12 +76,33 @@ impl UiServer {
             .unwrap()
     }
 
-    /// Confirms a repair whose preview showed `shown` events.
-    pub fn confirm(&self, query: &str, shown: u32) -> RequestBuilder {
+    /// Waits until the page at `path` contains `text`, and returns the page.
+    pub async fn await_text(&self, path: &str, text: &str) -> String {
+        eventually(WAIT_TIMEOUT, text, async || {
+            let page = self.get(path).await;
+            if page.contains(text) {
+                Ok(page)
+            } else {
+                Err(page)
+            }
+        })
+        .await
+    }
+
+    /// Opens the preview of a repair, and returns the path that confirms it and shows its progress.
+    pub async fn preview(&self, query: &str) -> String {
+        const FORM: &str = r#"method="post" action=""#;
+        let page = self.await_text(&format!("/change?{query}"), FORM).await;
+        let (_, form) = page.split_once(FORM).unwrap();
+        form.split_once('"').unwrap().0.to_owned()
+    }
+
+    /// Confirms a preview. `name` must be URL-encoded.
+    pub fn confirm(&self, path: &str, name: &str) -> RequestBuilder {
         http_client()
-            .post(self.url(&format!("/change?{query}")))
+            .post(self.url(path))
             .header("content-type", "application/x-www-form-urlencoded")
-            .body(format!("shown={shown}&name=eve"))
+            .body(format!("name={name}"))
     }
 
     /// Stops the server and returns its standard error.

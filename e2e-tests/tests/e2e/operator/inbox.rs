@@ -272,16 +272,14 @@ async fn dead_letters_are_resolved_in_order_and_malformed_ones_only_discarded() 
     .await
     .unwrap();
     assert_eq!(last, 2);
-    let events = ctl
+    let counts: Vec<i64> = ctl
         .actions()
         .await
         .iter()
         .filter(|(_, what, ..)| what == "dead-letters discard")
-        .count();
-    assert_eq!(
-        events, 3,
-        "two of the aggregate, one of what says nothing: {first} {second}"
-    );
+        .map(|(_, _, count, ..)| *count)
+        .collect();
+    assert_eq!(counts, [2, 1], "one action for each command");
 }
 
 #[tokio::test]
