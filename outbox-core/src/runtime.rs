@@ -68,7 +68,9 @@ pub struct RuntimeConfig {
     /// A separate pool for the relay and the periodic tasks, so that they still get a connection
     /// when requests and handlers have taken all the others. Two connections are enough. With
     /// `None`, [`Runtime::run`] opens such a pool itself, with the current connect options of the
-    /// outbox's pool, and with that pool's hooks other than `after_release`.
+    /// outbox's pool, and with that pool's hooks other than `after_release`. In that hook's place
+    /// it closes a connection that no longer responds. If you rotate a password with
+    /// `set_connect_options`, that pool follows within a second.
     pub background_pool: Option<PgPool>,
     /// Your own tables from which retention should delete old rows too.
     pub tables: Vec<Table>,

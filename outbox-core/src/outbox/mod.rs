@@ -129,6 +129,10 @@ impl Outbox {
     /// Use this to divide one pool between requests and consumers. Requests that wait for a lock
     /// then cannot take the connections that the consumers need, and consumers cannot take those of
     /// the requests.
+    ///
+    /// Without a limit, handlers with a backlog take all connections of the pool but one, and at most
+    /// nine. They take all of a pool of one or two, and slow handlers that share transactions can fill
+    /// a larger pool too.
     #[must_use]
     pub fn with_connection_limit(&self, connections: u32) -> Self {
         Self {

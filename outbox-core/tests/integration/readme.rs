@@ -1,4 +1,4 @@
-//! The helper for tests that the README of this crate quotes.
+//! The helper for tests that the README of this crate tells its readers to copy.
 
 use futures::future::try_join_all;
 use outbox_core::{Broker, EventContext, Outbox, Runtime, RuntimeConfig, StreamSpec};
@@ -9,6 +9,13 @@ use test_support::things::{ThingHappened, context};
 use test_support::{Nats, await_rows, new_database};
 use tokio_util::sync::CancellationToken;
 
+/// Runs `test` beside a runtime that has a new stream. `#[sqlx::test]` creates an empty database for
+/// each run, but the broker keeps its streams. With the stream of an earlier run, writes would fail
+/// with "the database has lost published changes".
+///
+/// Pass the pool from sqlx as `db`. If your runtime also consumes, name the stream of each
+/// subscription in the same way. The streams stay on the broker, so use one that you can throw away.
+/// This function needs the crate uuid with the feature `v7`.
 async fn with_runtime(
     db: sqlx::PgPool,
     nats_url: &str,
