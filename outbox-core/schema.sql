@@ -19,7 +19,7 @@
 --
 -- An event is wide and never changes. Its delivery is narrow, and is updated at least twice: when
 -- it is leased and when it is published. PostgreSQL copies the whole row on each update, so with
--- two tables the relay is 50 % faster than with one.
+-- one table the relay would also rewrite each payload.
 
 CREATE TABLE outbox_events (
     event_id           uuid        PRIMARY KEY,

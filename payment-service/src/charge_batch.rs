@@ -2,16 +2,8 @@
 //! read the rest of the service without this file.
 //!
 //! [`ChargeHandler`] needs one commit for each intent, and one statement for each payment. Under
-//! load, [`Batched`] writes the same rows for many orders at once. We measured these orders a second,
-//! from placed to paid, on two cores and with 32 clients:
-//!
-//! | Gateway | With this file | Without |
-//! |---|---|---|
-//! | the sandbox | 773 | 624 |
-//! | the sandbox, with order-service's `GROUP_COMMIT=on` | 1,546 | 1,217 |
-//! | one that takes 300 ms, with the default `GATEWAY_CONCURRENCY` | 92 | 92 |
-//!
-//! So the file gains about a quarter, but if your gateway is the limit, you can delete it.
+//! load, [`Batched`] writes the same rows for many orders at once. That helps only while the database
+//! is the limit, so if your gateway is the limit, you can delete this file.
 //!
 //! An event that comes alone still takes the plain statements, `charge_intent::insert` and
 //! `store::insert`, which also explain each clause. If you change one of those, change its copy here

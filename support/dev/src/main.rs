@@ -39,7 +39,7 @@ fn main() -> ExitCode {
 fn run_demo() -> anyhow::Result<()> {
     let mut cargo = cargo();
     cargo.args(["run", "--package=demo"]);
-    // testcontainers adds about 20 % to the first build, so we compile it only where Docker runs.
+    // testcontainers makes the first build longer, so we compile it only where Docker runs.
     if env::var("E2E_SERVERS").as_deref() != Ok("local") && has_docker_engine() {
         cargo.arg("--features=test-support/default");
     }

@@ -44,7 +44,7 @@ async fn the_runbook_refills_a_stream_that_has_no_whole_copy() {
     let (pair, mut orders) = damage_last_server(Role::Leader).await;
 
     let (placed, ()) = under_load(&pair, async {
-        // These are the steps of version 0.4.1, which trusted the word "current".
+        // An operator who trusts the word "current" wipes the whole copies, and keeps the damaged one.
         for server in pair.nats.nodes() {
             await_current_replicas(&pair.nats).await;
             server.stop().await.unwrap();

@@ -257,7 +257,7 @@ async fn each_task_has_a_role_that_can_do_its_work_and_nothing_else() -> anyhow:
 async fn an_operator_cannot_rewrite_who_has_done_what() -> anyhow::Result<()> {
     let database = Database::new().await?;
     database.migrate().await?;
-    // A deployment of 0.5.2 has these privileges when its next migration Job begins.
+    // The migration Job must also revoke the wider privileges that an existing deployment may have.
     let old_grant = format!(
         "GRANT INSERT, UPDATE ON operator_actions TO {}_operate",
         database.name
