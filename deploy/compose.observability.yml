@@ -2,6 +2,9 @@
 #
 # OTEL_EXPORTER_OTLP_ENDPOINT=http://jaeger:4318 docker compose --profile observability up --build --wait
 # docker compose --profile observability down -v
+#
+# If a port is taken, choose another with its variable below, such as GRAFANA_PORT. Prometheus and Grafana do not run as
+# root, so after a clone with a umask such as 077, they stop with "permission denied" until you run: chmod -R a+rX deploy
 
 services:
   prometheus:

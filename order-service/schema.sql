@@ -94,7 +94,7 @@ CREATE TABLE idempotency_keys (
 CREATE INDEX idempotency_keys_oldest ON idempotency_keys (created_at);
 
 -- Makes `outboxctl audit` compare the table `orders` with the outbox, and check that no order has
--- two events of one type. See "Describe your domain to outboxctl" in docs/deploy.md.
+-- two events of one type. See outbox-core/src/admin/hooks.rs.
 CREATE FUNCTION outboxctl_aggregates()
 RETURNS TABLE (table_name text, aggregate_type text, each_event_once boolean, unique_column text)
 LANGUAGE sql AS $$ VALUES ('orders', 'order', true, NULL) $$;

@@ -202,7 +202,7 @@ FOR EACH STATEMENT EXECUTE FUNCTION commit_synchronously();
 ----------------------------------------------------------------------------------------------------
 -- For operators
 --
--- outboxctl calls these three functions: see "Describe your domain to outboxctl" in docs/deploy.md.
+-- outboxctl calls these three functions: see outbox-core/src/admin/hooks.rs.
 
 -- Returns the money that the gateway may hold for an order that is not paid. The three parts find the
 -- intents of dead letters, the refunds that have failed or are overdue, and the charges whose outcome

@@ -1,6 +1,6 @@
 -- The privileges of each role in a service's database. The role that migrates owns the tables, and
 -- runs this after each migration. An administrator creates the roles and the database once,
--- as docs/deploy.md shows.
+-- as docs/postgres.md shows.
 
 SELECT current_database() AS database, current_database() || '_run' AS run, current_database() || '_relay' AS relay,
        current_database() || '_operate' AS operate, current_schema() AS schema \gset

@@ -345,6 +345,19 @@ impl Service {
     /// of the tasks ends. Returns the exit code of the process.
     ///
     /// Fails if the service cannot start, for example because a setting is invalid.
+    ///
+    /// # Your own subscriber or panic hook
+    ///
+    /// If `main` has installed a tracing subscriber, the service keeps it, and warns that its own
+    /// settings for logs and traces have no effect.
+    ///
+    /// If `main` has installed only a panic hook, the service prints the message of each panic, and
+    /// then calls your hook, to which it leaves the backtrace. A hook that prints too, as Sentry's
+    /// does, repeats the message, and blocks while nobody reads the log. Each blocked panic keeps
+    /// its thread and whatever it holds, such as a transaction, so many of them stop the service.
+    /// Rust's default hook also holds the lock that every backtrace needs, and with
+    /// `RUST_BACKTRACE=1`, anyhow takes a backtrace for each error. So if you set that variable,
+    /// also set `RUST_LIB_BACKTRACE=0`.
     pub async fn serve(mut self, config: ServiceConfig) -> Result<ExitCode, StartError> {
         // A command such as `migrate` arrives here only if `main` did not call `run`. If we ignored
         // the command, a migration job would start to serve, and would never end.

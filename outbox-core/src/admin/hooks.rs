@@ -1,5 +1,20 @@
-//! Optional SQL functions through which a service describes its domain. docs/deploy.md lists their
-//! signatures.
+//! Optional SQL functions through which a service describes its domain to `outboxctl`, which
+//! otherwise knows only the library's tables. Create them in a migration. The last part of
+//! `payment-service/schema.sql` has an example of each, and a generated service that publishes
+//! events already has the first.
+//!
+//! | Function | Returns a table of |
+//! |---|---|
+//! | `outboxctl_aggregates()` | `table_name text, aggregate_type text, each_event_once boolean, unique_column text` |
+//! | `outboxctl_problems()` | `problem text` |
+//! | `outboxctl_timeline(uuid[])` | `event_id uuid, at timestamptz, actor text, description text` |
+//!
+//! - `outboxctl_aggregates()` names the tables or views that `outboxctl audit` compares with the
+//!   outbox. `AggregateTable` below says what they need, and what the last two columns mean.
+//! - `outboxctl_problems()` returns a row for each problem that needs an operator, such as a refund
+//!   that has failed. `outboxctl status` shows each row, and exits with 1 if there is any.
+//! - `outboxctl_timeline(uuid[])` receives the ids of some events, and returns further steps for
+//!   their timeline in the web UI, such as the moment when a gateway took the money.
 
 use sqlx::{FromRow, PgPool};
 use time::OffsetDateTime;

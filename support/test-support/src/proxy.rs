@@ -101,7 +101,7 @@ impl Proxy {
 
     /// Like [`Self::blackhole`], but PostgreSQL pings still pass for a second. sqlx pings a
     /// released connection without a timeout, which is a known limit: see "Half-open connections"
-    /// in docs/deploy.md.
+    /// in docs/failover.md.
     pub async fn blackhole_after_pings(&self) {
         self.faults
             .send_modify(|faults| faults.forwards_pings = true);

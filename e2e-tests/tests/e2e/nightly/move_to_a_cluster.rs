@@ -1,5 +1,5 @@
-//! Follows both procedures of docs/cluster.md, with the NATS users that we ship, while clients place
-//! 50 orders a second and repeat no request.
+//! Follows both procedures of docs/rare/move-broker.md, with the NATS users that we ship, while
+//! clients place 50 orders a second and repeat no request.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

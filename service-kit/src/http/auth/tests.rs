@@ -1,4 +1,4 @@
-//! A route that requires a role. docs/deploy.md quotes the route and its first test.
+//! A route that requires a role. docs/tokens.md quotes the route.
 
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
 use axum::http::StatusCode;
