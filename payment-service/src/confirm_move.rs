@@ -1,5 +1,5 @@
 //! The command `payment-service confirm-move`, with which an operator lets the service use another
-//! gateway or account than the one that has its charges. docs/gateway.md has the steps.
+//! gateway or account than the one that has its charges. docs/rare/move-gateway.md has the steps.
 //!
 //! The new gateway cannot tell whether the old one has charged an order. So the command writes every
 //! charge intent off, which declines its order, and lists the money that is left to the operator.

@@ -9,8 +9,19 @@
 //! only the provider's current state, and [looks a payment up](Gateway::look_up) before repeating a
 //! call.
 //!
-//! To add a provider, implement [`Gateway`] in a new module, and add a line for the provider's URL
-//! scheme to [`connect`].
+//! # Add a provider
+//!
+//! The provider must be able to find a charge by its `payment_id`, or to create a charge without
+//! moving money, as Stripe does. Otherwise the service cannot learn what has become of a call whose
+//! response was lost. A provider that reports outcomes only by webhook needs an adapter instead,
+//! which stores those outcomes and answers the look-ups of docs/protocol.md.
+//!
+//! 1. Implement [`Gateway`] in a new module. If the provider charges in two requests, let
+//!    `prepares_charges` return true.
+//! 2. Add a line for the provider's URL scheme to [`connect`].
+//! 3. If the provider needs other credentials than a bearer token, add them to [`GatewayConfig`].
+//! 4. Add the provider to the contract test, `e2e-tests/tests/e2e/payments/contract.rs`, which every
+//!    implementation must pass.
 
 mod client;
 mod http;

@@ -1,4 +1,4 @@
-//! The gateway for any server that speaks the HTTP protocol of docs/gateway.md. Usually that server
+//! The gateway for any server that speaks the HTTP protocol of docs/protocol.md. Usually that server
 //! is an adapter of yours in front of your provider.
 
 use async_trait::async_trait;

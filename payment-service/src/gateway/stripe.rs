@@ -10,7 +10,7 @@
 //! Stripe lets an intent succeed only once. So a retry can confirm the stored intent again without
 //! charging twice, even if Stripe has forgotten every idempotency key by then.
 //!
-//! docs/gateway.md says which parts have never run against Stripe itself.
+//! docs/stripe.md says which parts have never run against Stripe itself.
 
 mod api;
 mod objects;

@@ -291,7 +291,7 @@ async fn a_move_that_a_restore_has_lost_is_confirmed_again_and_charges_nobody_tw
     assert_eq!((old.charges().len(), new.charges().len()), (1, 1));
 }
 
-/// Follows "Move to another gateway or account" in docs/gateway.md, but leaves an old instance running.
+/// Follows docs/rare/move-gateway.md, but leaves an old instance running.
 #[tokio::test]
 #[ignore = "long drill"]
 async fn a_move_from_a_gateway_that_does_not_answer_charges_nobody_twice() {
