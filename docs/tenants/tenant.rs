@@ -59,6 +59,11 @@ impl Tenant {
 
     /// Derives the id of a new row from `key`, which a client or a producer has chosen. Two tenants
     /// never get the same id, whichever keys they choose.
+    ///
+    /// A primary key also sees hidden rows. If the key were the id, one tenant could take the id 42,
+    /// and another tenant's event with that key could neither insert its row nor see it. A primary
+    /// key of tenant and id would not be enough, because the outbox and the timeouts know an
+    /// aggregate by its id alone.
     pub fn new_id(&self, key: Uuid) -> Uuid {
         // The scenarios find their rows and events by their own id, so the anonymous tenant keeps
         // its key. It cannot take a derived id in that way, because those have the version "custom".

@@ -6,6 +6,5 @@ mod log_filters;
 mod names;
 mod page;
 mod shell;
-mod tenants;
 mod tree;
 mod versions;
