@@ -64,7 +64,9 @@ pub struct Subscription {
 ///
 /// With `Now` and `At`, an aggregate begins with its first event after that time, whatever the
 /// event's sequence. For example, if events 1 and 2 of order 42 are older than the start, your
-/// handlers get event 3 first.
+/// handlers get event 3 first. That takes about half a second longer than usual, because the library
+/// first makes sure that event 2 is not still on its way. Events 1 and 2 stay skipped even if they
+/// are replayed or republished.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Start {
@@ -76,6 +78,10 @@ pub enum Start {
     Now,
     /// Start with the messages that the broker has stored since this time, as far as the broker
     /// still has them.
+    ///
+    /// Choose a time well within the stream's maximum age. If the time is before the oldest message,
+    /// that message may expire just as the subscription first starts, which can open a false
+    /// `messages_missed` incident.
     At(OffsetDateTime),
 }
 
@@ -128,7 +134,13 @@ impl Subscription {
     ///
     /// An event is identified by its source and its id. Each event takes effect once, in no
     /// particular order, and keeps one row in `inbox_sequences`. The handler is chosen by the
-    /// event's type and version, and the event's data must be JSON.
+    /// event's type and version, and the event's data must be JSON. An event that comes from an outbox
+    /// of this library is identified by its UUID alone.
+    ///
+    /// Set `DomainEvent::TYPE` to the event's attribute `type`, such as `com.example.customer.created`.
+    /// `AGGREGATE` may have any name, because it is not compared. In the handler,
+    /// `envelope.aggregate.key` holds the attribute `subject`, which is not the NATS subject, and
+    /// `envelope.attributes` holds every attribute.
     pub fn unordered(stream: &str, filter: &str, service: impl Into<String>) -> Self {
         let stream = StreamSpec {
             name: stream.to_owned(),

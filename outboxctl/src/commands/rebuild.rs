@@ -8,6 +8,12 @@ use crate::format::events;
 use crate::output::Output;
 
 /// Empty a projection's tables, so that its service refills them from the stream.
+///
+/// Back up the tables first. They are emptied completely, so every other subscription that declares
+/// one of them is rebuilt too, with all its tables. You need the right to delete from them.
+///
+/// The command refuses if the stream no longer has every event, or if a foreign key would carry the
+/// deletion to another table.
 #[derive(clap::Args)]
 pub struct RebuildArgs {
     /// Name of the subscription, as `outboxctl status` shows it.
