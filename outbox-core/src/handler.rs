@@ -129,7 +129,18 @@ pub trait Handler<E: Sync>: Send + Sync + 'static {
     /// consumer also calls the function again if a restore of the database has undone the change.
     /// So change nothing outside `tx`, and derive the ids of new rows from the event, so that a
     /// second run makes the same change as the first. Never send `COMMIT` or `ROLLBACK` as SQL,
-    /// because your change would no longer commit together with the record.
+    /// because your change would no longer commit together with the record, and the consumer would
+    /// not notice. After your `COMMIT`, a failure loses the rest of the effect. After your
+    /// `ROLLBACK`, a second delivery repeats it.
+    ///
+    /// To undo a part of your work, use a savepoint, and append events only after it has ended. If
+    /// you go on after an error there, or in an `EXCEPTION` block of PL/pgSQL, ignore only the error
+    /// that you expect. The limits below also reach you as errors, and if you ignored one of those,
+    /// the event would count as done without a step that a retry would have made.
+    ///
+    /// `tx` always runs at `read committed`, because the inbox must see what another instance has
+    /// just committed. So protect a rule with a lock that every writer takes: `FOR UPDATE` on a row,
+    /// or `SELECT pg_advisory_xact_lock(hashtext('room 7'))` if there is no row yet.
     ///
     /// Each of your statements waits at most 250 ms for a lock. After that the statement fails, and
     /// the event is retried. If another event's failure has already held this event up, the limit is
@@ -137,7 +148,14 @@ pub trait Handler<E: Sync>: Send + Sync + 'static {
     ///
     /// PostgreSQL cancels a statement after 30 s, or after your own `statement_timeout` if that is
     /// shorter, and the whole transaction must end within 35 s. After either limit the event is
-    /// retried, so a handler that always takes longer never takes effect.
+    /// retried, so a handler that always takes longer never takes effect. Do not lift the first limit
+    /// with `SET LOCAL statement_timeout = 0`. The consumer still gives up after 35 s, but your
+    /// statement runs on, and each retry takes another connection until the pool is full.
+    ///
+    /// A statement that begins late also runs on after the 35 s, until its own 30 s are over. A
+    /// deferred trigger has no limit at all, because PostgreSQL applies no `statement_timeout` to a
+    /// commit. If such a trigger can be slow, end your handler with
+    /// `SET CONSTRAINTS ALL IMMEDIATE`, which runs the trigger under the timeout.
     ///
     /// # Errors
     /// The variant of `HandlerError` that you return decides whether the event is retried.
@@ -158,6 +176,10 @@ pub trait Handler<E: Sync>: Send + Sync + 'static {
     /// call [`Transaction::with_context`] with the consumed event's context before each append, so
     /// that each new event names the right cause. Your function works for several events at once, so
     /// its log lines and spans belong to none of them: add the ids that you need to each line.
+    ///
+    /// Your statements may take 30 s, but once the default `handle_batch` of another handler has run
+    /// in the same transaction, your function gets only one second, and its work is thrown away if
+    /// it takes longer. Handlers run in the order of their registration, so register yours first.
     ///
     /// If the batch fails, the consumer gives each event to `handle` in a transaction of its own,
     /// so that one bad event does not fail the others.
@@ -237,6 +259,9 @@ pub trait ExternalHandler<E: Sync>: Send + Sync + 'static {
     /// This function may run more than once for the same event, for example after a crash, and even
     /// concurrently in another instance. So send `event.envelope.id` as the *idempotency key*, the
     /// value by which the other system recognises a repeated request.
+    ///
+    /// A statement that you run on your pool here has only the pool's `statement_timeout`. Without
+    /// one, it runs on after the call is cancelled, and keeps its connection.
     ///
     /// `handle` can rely on the rows that `call` has committed. A restore of the database could
     /// remove those rows, so the consumer retries the event if the database restarts or is restored

@@ -1,4 +1,29 @@
 //! Settings, supervision, HTTP, telemetry and database pools for a service. Start with [`Service`].
+//!
+//! # Your own log lines and spans
+//!
+//! Use `tracing` as in any application. In a route or a handler, each line gets the ids of its request
+//! or event. If you export traces, the line also gets `trace_id`, and your span is a child of the
+//! request's or the event's span.
+//!
+//! - `#[tracing::instrument]` records every argument, so write `skip_all`, and name what you want to
+//!   see with `fields`.
+//! - `RUST_LOG` also selects your spans. A span of the level `debug` is exported only within another
+//!   exported span.
+//! - Every span that `RUST_LOG` enables is exported, also that of a dependency. For example, the span
+//!   of tower-http's `TraceLayer` has the whole query, and with `include_headers` also tokens and
+//!   cookies. Look at a layer's span before you add the layer or lower the level.
+//! - Log lines are not exported, because they can quote data. So `instrument(err)` does not mark your
+//!   span as failed. The event's span is marked if its attempt fails. After a failure in a shared
+//!   transaction, the event first runs again alone, so the trace shows your spans twice.
+//! - A task that you spawn has no ids, unless you spawn `future.in_current_span()`. Neither has the
+//!   stream of a response's body, an outer layer, or your own `handle_batch`.
+//!
+//! To pass a trace on to another service of yours, send the header `traceparent`. service-kit installs
+//! the global propagator, so you can copy `trace_headers` from `payment-service/src/gateway/http.rs`.
+//! Its result is empty unless you export traces. Depend on version 0.33 of the crates opentelemetry
+//! and opentelemetry-http, as service-kit does, because another version has a propagator of its own,
+//! which writes no header.
 
 pub mod config;
 pub mod http;

@@ -249,6 +249,14 @@ impl Service {
     /// a token, and responses such as 401 and 503. They do not see `/health/ready`, because a rate
     /// limit must not make the instance look unready.
     ///
+    /// A CORS layer belongs here, because a browser's preflight request has no token, and a page can
+    /// read a 401 or a 503 only if that response has the CORS headers. That holds for public routes
+    /// too, because the preflight request for a path that both routers have goes to the protected one.
+    /// Depend on tower-http 0.7 with its feature `cors`, and copy `allow_origin` from
+    /// `support/notes-app/src/main.rs`.
+    ///
+    /// A response that such a layer makes itself has no metric, no request id and no span.
+    ///
     /// Add no route here, because that route would have no authentication, no limit and no timeout.
     pub fn with_outer_layers(
         mut self,

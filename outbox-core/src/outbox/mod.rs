@@ -266,6 +266,27 @@ fn single_event_connections(connections: u32) -> Bulkhead {
 /// connection, so you can run your own queries on `&mut *tx`. If you drop the transaction without a
 /// commit, your changes and the events are rolled back together.
 ///
+/// # Settings, roles and isolation levels
+///
+/// `SET LOCAL` and `set_config(name, value, true)` work as in plain PostgreSQL. Use nothing that
+/// outlives the transaction, because the next event or request gets the same connection. That rules
+/// out `SET` without `LOCAL`, `set_config` with `false`, `pg_advisory_lock`, and a temporary table
+/// without `ON COMMIT DROP`. Any temporary table also needs the privilege `TEMPORARY`, which
+/// `deploy/kubernetes/grants.sql` revokes in production. So first add
+/// `GRANT TEMPORARY ON DATABASE :"database" TO :"run";` to that file.
+///
+/// The library runs a check before your statements, and inserts your events at the commit. So three
+/// habits need care:
+///
+/// - After `SET LOCAL ROLE restricted`, the commit fails with "permission denied". Run
+///   `SET LOCAL ROLE NONE` before you append an event or schedule a timeout. If your pool's
+///   `after_connect` sets a role, name that role in place of `NONE`.
+/// - `SET LOCAL search_path = tenant_a` hides the library's tables, so the commit fails. Put the
+///   library's schema after the tenant's, as in `SET LOCAL search_path = tenant_a, public`.
+/// - `SET TRANSACTION ISOLATION LEVEL` fails with "must be called before any query". In a request,
+///   begin with `pool.begin()`, set the level, and append with the free function `append_next`. A
+///   handler cannot choose its level.
+///
 /// # Examples
 ///
 /// ```

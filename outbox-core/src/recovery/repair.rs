@@ -33,6 +33,15 @@ const PAGE_SIZE: i64 = 500;
 /// whatever else it did. Without a repairer, every other lost change stays an open incident until
 /// an operator has made the change by hand.
 ///
+/// The library knows a handler's events by their attribute `outboxcause`. But a timeout that was
+/// lost together with its request cannot come again, so you also get the events of that timeout's
+/// handler. For example, you get `StockReserved` and then `ReservationExpired`, for which you cancel
+/// the timeout that you have just scheduled again.
+///
+/// A handler may look for a row before you have brought it back. So for a minute after each restart
+/// of the database, and for as long as a lost change is not back, a `Reject` from `handle` is
+/// retried. A `Reject` from `call` makes a dead letter at once.
+///
 /// Register your repairer with [`Runtime::with_repairer`](crate::Runtime::with_repairer).
 /// It runs so rarely that you should test it with every event that you publish, as the repository's
 /// `order-service/src/tests.rs` does.

@@ -68,7 +68,10 @@ pub async fn limit_reads(
 /// Only a fifth of `DATABASE_POOL` may read at once, and a `GET` counts until its route returns. So
 /// four requests that wait for another service would make all other reads wait. Do not use this
 /// extractor in a route that runs SQL, because that route could then take every connection.
-/// Nothing limits how many such requests wait, so give your call a short timeout.
+///
+/// The request still waits for its turn, and passes the turn on when it reaches the route. From then
+/// on, nothing limits how many such requests wait, so give your call a short timeout. Otherwise,
+/// while the other service hangs, they fill all connections of the listener, and other reads are cut.
 ///
 /// # Examples
 ///

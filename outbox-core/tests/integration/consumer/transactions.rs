@@ -466,7 +466,7 @@ async fn a_shutdown_releases_the_events_that_wait_for_a_connection() {
 }
 
 /// Asserts that a handler which appends an event fails with `error` after the statements `habit`,
-/// and succeeds after the statements `remedy`, as docs/handlers.md says.
+/// and succeeds after the statements `remedy`, as the documentation of `Transaction` says.
 async fn assert_remedy(application: &Application, habit: &str, error: &str, remedy: &str) {
     let events = [
         event("habit", 1, SqlAndAppend(habit.to_owned())),

@@ -25,6 +25,7 @@ use super::problem::Problem;
 /// [public route](crate::Service::with_public_routes). To serve strangers too, extract an
 /// `Option<Caller>` there, which is `None` only for a request without the header `Authorization`.
 /// A token that is invalid still gets 401, and one that needs an unreachable issuer gets 503.
+/// Without `OIDC_ISSUER`, as under `cargo dev` and in a scenario, `Option<Caller>` is always `Some`.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct Caller {

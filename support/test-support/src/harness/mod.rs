@@ -156,7 +156,8 @@ impl Harness {
     /// 2. Once with a client that repeats each request, as a client does whose response was lost.
     /// 3. Once for each time that the scenario passes a *crash point*, with a crash just there. A
     ///    crash point is a place between two steps of the library, such as `consumer.after_call`,
-    ///    where your handler has called another system and has not committed yet.
+    ///    where your handler has called another system and has not committed yet. The two points
+    ///    that begin with "outbox" lie around every commit of a `Transaction`, even one without events.
     /// 4. Several times at once, while the harness kills, stops and freezes the service, breaks its
     ///    connections and crashes the broker.
     ///
