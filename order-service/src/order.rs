@@ -6,8 +6,8 @@
 //! status does not allow the transition, the order stays unchanged and the result is `None`.
 //!
 //! Each rule is a `match` that names every status. Write no `_` arm, because the compiler could then
-//! no longer show you the rules in which a new status needs a decision. docs/events.md lists what
-//! else a new status needs.
+//! no longer show you the rules in which a new status needs a decision. docs/change-the-pair.md
+//! lists what else a new status needs.
 
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;

@@ -11,7 +11,7 @@
 //!
 //! To remove the optimisation, delete this file and the lines of `lib.rs` that name it. Then run
 //! `cargo dev sqlx`, which removes the two statements from `.sqlx`. If you keep our pages, also
-//! remove the file's name from docs/events.md, docs/stability.md, docs/rare/retrofit.md and
+//! remove the file's name from docs/change-the-pair.md, docs/stability.md, docs/rare/retrofit.md and
 //! docs/walkthrough.md, because a test checks them.
 //!
 //! `Batcher` is an internal of outbox-core, which any release may change. So if you copy this file,

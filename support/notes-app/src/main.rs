@@ -1,5 +1,5 @@
 //! A service with the code that a team would write: log lines, spans, layers and fallbacks. It uses
-//! only the public API. The tests of service-kit run it, and the pages quote it.
+//! only the public API. The tests of service-kit run it, and docs/routes.md points to it.
 
 mod handlers;
 mod panics;

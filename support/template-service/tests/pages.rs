@@ -103,12 +103,12 @@ mod contract {
 fn the_pages_show_each_example_in_full() {
     let unindented = |text: &str| text.lines().map(str::trim).collect::<Vec<_>>().join("\n");
     let handlers = include_str!("../../../docs/handlers.md");
-    let add_a_service = include_str!("../../../docs/add-a-service.md");
+    let consume_a_stream = include_str!("../../../docs/consume-a-stream.md");
     let this_file = include_str!("pages.rs");
     for (module, page) in [
         ("ship", handlers),
-        ("payments", add_a_service),
-        ("contract", add_a_service),
+        ("payments", consume_a_stream),
+        ("contract", consume_a_stream),
     ] {
         let (_, rest) = this_file.split_once(&format!("mod {module} {{\n")).unwrap();
         let (example, _) = rest.split_once("\n}\n").unwrap();

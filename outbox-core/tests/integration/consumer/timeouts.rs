@@ -410,7 +410,7 @@ where
     dispatcher.unwrap().run_once().await.unwrap()
 }
 
-/// The rules of "Change a timeout's payload" in docs/handlers.md.
+/// The rules of "Change a timeout's payload" in docs/timeouts.md.
 #[tokio::test]
 async fn a_timeout_waits_for_a_handler_of_its_version_and_an_unreadable_one_is_a_dead_letter() {
     type Version1 = Reminder<serde_json::Value, 1>;
