@@ -52,7 +52,8 @@ CREATE INDEX orders_newest_by_status ON orders (status, created_at DESC, id DESC
 -- Each event has a version of its own, so a change under the same version has no event, and the
 -- trigger refuses it. If other services act on columns of your own tables, guard those in the same way.
 --
--- The trigger stops a mistake, and not a person who is determined: docs/limits.md says what it misses.
+-- The trigger stops a mistake, and not a person who is determined: docs/rare/rare-losses.md says
+-- what it misses.
 -- A transaction that must correct an order without an event, as src/repair.rs does after a restore,
 -- says so with SET LOCAL orders.allow_change_without_event = on.
 CREATE FUNCTION refuse_change_without_event() RETURNS trigger LANGUAGE plpgsql AS $$

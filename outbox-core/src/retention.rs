@@ -28,6 +28,10 @@ pub(crate) const BATCH_SIZE: i64 = 1_000;
 
 /// Deletes old rows in small batches. The statements skip locked rows, so any number of instances
 /// can run retention on one database.
+///
+/// The statements have only the pool's `statement_timeout`, so give the pool one. Otherwise, if a
+/// `DELETE` hangs on a table of yours, for example in a trigger, retention sends another one every
+/// 40 seconds, and each keeps a connection.
 #[derive(Debug)]
 pub struct Retention {
     db: PgPool,

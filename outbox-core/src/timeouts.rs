@@ -14,8 +14,8 @@
 //! After a restart or a restore of the database, timeouts wait while the library repairs what was
 //! lost, because a lost change may have cancelled one of them. After that, a timeout still waits for
 //! as long as its own aggregate lacks a change. So give a timeout the `AGGREGATE` and the key of the
-//! events that can cancel it. `docs/limits.md` lists the cases in which a cancelled timeout runs all
-//! the same.
+//! events that can cancel it. `docs/rare/restore-effects.md` lists the cases in which a cancelled
+//! timeout runs all the same.
 //!
 //! A timeout never passes through the broker. It waits in the table `inbox_timeouts`, and when it
 //! is due, it becomes a parked event of the subscription `timeouts`. So a handler that fails gets

@@ -46,7 +46,9 @@ pub struct StoredMessage {
     pub sequence: u64,
     /// When the broker stored the message.
     pub stored_at: OffsetDateTime,
-    /// Why async-nats ends its connection when the broker delivers this message, if it does.
+    /// Why async-nats ends its connection when the broker delivers this message, if it does. The
+    /// reconciler then gives the message to the consumer, so no event is lost, but the process's
+    /// other events wait for the reconnect.
     pub(crate) defect: Option<&'static str>,
 }
 

@@ -101,7 +101,8 @@ async fn orders_come_back_although_the_backup_is_older_than_the_refilled_stream(
 }
 
 /// No copy of `PaymentCaptured` is left, and the gateway shows only a refunded charge. So
-/// payment-service gives the same sequence to `PaymentDeclined`, as docs/limits.md describes.
+/// payment-service gives the same sequence to `PaymentDeclined`, as docs/rare/restore-effects.md
+/// describes.
 #[tokio::test]
 #[ignore = "long drill"]
 async fn a_refunded_payment_that_its_database_and_the_broker_both_lose_is_reported() {
