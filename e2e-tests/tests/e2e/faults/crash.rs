@@ -1,5 +1,5 @@
 //! Crashes and restarts a service at each crash point, under load. See the table in
-//! docs/architecture.md.
+//! docs/crash-points.md.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -311,9 +311,9 @@ async fn every_crash_point_is_tested_and_documented() {
     let tested: BTreeSet<&str> = POINTS.iter().map(|(point, _)| *point).collect();
     assert_eq!(in_code, tested);
 
-    let architecture = std::fs::read_to_string(workspace().join("docs/architecture.md")).unwrap();
+    let page = std::fs::read_to_string(workspace().join("docs/crash-points.md")).unwrap();
     for (point, test) in POINTS {
-        let mut rows = architecture
+        let mut rows = page
             .lines()
             .filter(|line| line.starts_with(&format!("| `{point}` |")));
         let is_documented = rows
