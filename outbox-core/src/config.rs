@@ -250,6 +250,8 @@ pub(crate) const MAX_PAUSE: Duration = Duration::from_secs(5);
 ///
 /// For example, with a `base` of 1 s, the delay after the fourth failure is between 0 and 8 s. The
 /// delay is random so that events which failed together are not all retried at the same moment.
+///
+/// The attempts are rows in the database, so a retry library would have only this delay to compute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
     /// Maximum delay after the first failure.

@@ -1,5 +1,8 @@
 //! Decodes what PostgreSQL's plugin `pgoutput` sends about inserts into `outbox_events`.
 //!
+//! The crate `pg_walstream` does that too, but has 60,000 lines and brings a second crypto library.
+//! pgwire-replication handles only the connection, and leaves the rows to this module.
+//!
 //! The messages: <https://www.postgresql.org/docs/current/protocol-logicalrep-message-formats.html>
 
 use bytes::{Buf, Bytes, TryGetError};

@@ -6,6 +6,9 @@
 //! stored and only the ack was lost, because the broker recognises the message ids and drops the
 //! duplicates.
 //!
+//! The crate jetstream-extra publishes such batches too, but version 0.3 refuses `Nats-Msg-Id` and
+//! needs an older async-nats.
+//!
 //! The protocol is described in
 //! <https://github.com/nats-io/nats-architecture-and-design/blob/main/adr/ADR-50.md>.
 

@@ -10,6 +10,12 @@
 //! Stripe lets an intent succeed only once. So a retry can confirm the stored intent again without
 //! charging twice, even if Stripe has forgotten every idempotency key by then.
 //!
+//! We do not use async-stripe, because the service must know how a request has failed: a refused
+//! connection has had no effect, whereas a lost response may hide a charge. Version 1.0.0-rc.10
+//! turns both into the same kind of error, and does not pass `Retry-After` on. It also has 240,000
+//! lines of generated types, and the service makes only seven kinds of request. If you need much
+//! more of Stripe's API, such as subscriptions, use async-stripe for that part.
+//!
 //! docs/stripe.md says which parts have never run against Stripe itself.
 
 mod api;

@@ -169,6 +169,9 @@ fn text(body: &[u8]) -> Result<&str, Problem> {
 
 /// Finds a duplicate key, on which parsers disagree. Iterative, because deep nesting would overflow
 /// the stack.
+///
+/// A derived struct rejects such a key by itself, but a map or a `serde_json::Value` in the body
+/// would silently take the last value.
 fn repeated_field(json: &str) -> Option<String> {
     let mut open_objects: Vec<HashSet<String>> = Vec::new();
     let mut rest = json;

@@ -173,6 +173,10 @@ fn method_label(method: &Method) -> &'static str {
 }
 
 /// Adds metrics, a span, a timeout and failure reporting.
+///
+/// Unlike tower-http's layers, this makes one span with the fields that OpenTelemetry names,
+/// continues the trace into the events, and answers an overdue request with 503 and a problem
+/// document.
 async fn observe(
     State((health, timeouts, refusals)): State<(Health, HttpArgs, Refusals)>,
     mut request: Request,
