@@ -17,6 +17,18 @@ use crate::support::monitoring::{
 /// Labels that Prometheus itself adds, or a rule.
 const ADDED_LABELS: [&str; 5] = ["namespace", "job", "instance", "service", "le"];
 
+/// The runbook, and the pages with the procedures that its alerts lead to.
+const RUNBOOK_PAGES: [&str; 8] = [
+    "docs/runbook.md",
+    "docs/outboxctl.md",
+    "docs/rare/correct-order.md",
+    "docs/rare/erase.md",
+    "docs/rare/lost-changes.md",
+    "docs/rare/missing-event.md",
+    "docs/rare/refunds.md",
+    "docs/rare/replicas.md",
+];
+
 /// The words of an expression, and whether each stands where a label does.
 fn words(expression: &str) -> Vec<(&str, bool)> {
     let mut words = Vec::new();
@@ -193,7 +205,7 @@ fn every_kind_of_incident_has_a_heading_in_the_runbook() {
 
 #[test]
 fn every_panel_that_the_runbook_names_is_on_the_dashboard() {
-    let runbook = read("docs/runbook.md");
+    let runbook = RUNBOOK_PAGES.map(read).concat();
     let dashboard = read("deploy/grafana/dashboard.json");
     let quoted: Vec<&str> = runbook
         .split('"')
@@ -214,7 +226,7 @@ fn every_panel_that_the_runbook_names_is_on_the_dashboard() {
 #[tokio::test]
 async fn every_outboxctl_line_of_the_runbook_can_be_run() {
     let outboxctl = program("outboxctl").await.expect("the programs build");
-    let runbook = read("docs/runbook.md");
+    let runbook = RUNBOOK_PAGES.map(read).concat();
     let lines: BTreeSet<&str> = runbook
         .lines()
         .map(str::trim)

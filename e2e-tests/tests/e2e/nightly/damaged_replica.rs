@@ -1,4 +1,4 @@
-//! An operator follows the runbook after one bit has changed in a payload, on one server of three.
+//! An operator follows docs/rare/replicas.md after one bit of a payload has changed, on one server of three.
 //!
 //! Only `damage_last_server` knows which server that is. The operator's steps go by what the servers
 //! answer and log, and take the servers in an order in which the damaged one comes last.

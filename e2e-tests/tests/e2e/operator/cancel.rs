@@ -73,7 +73,8 @@ async fn an_order_that_was_cancelled_by_sql_is_refunded_after_the_runbooks_corre
     let url = &pair.orders_url;
     let order = pair.place(100, "EUR").await.id;
     pair.await_status(order, "paid").await;
-    let [read_payment, correction] = sql_blocks("docs/runbook.md", "Correct an order by hand")
+    let page = "docs/rare/correct-order.md";
+    let [read_payment, correction] = sql_blocks(page, "Correct an order by hand")
         .map(|sql| sql.replace("0197a5c0-0000-7000-8000-000000000042", &order.to_string()));
     let mut psql = PgConnection::connect(url).await.unwrap();
     let mistake = correction.replace("'paid'", "'cancelled'");

@@ -1,4 +1,4 @@
-//! outboxctl erase, as the runbook describes it.
+//! outboxctl erase, as docs/rare/erase.md describes it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

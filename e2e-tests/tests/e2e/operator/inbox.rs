@@ -318,7 +318,7 @@ async fn the_runbook_fills_a_skipped_sequence_and_the_next_event_takes_effect() 
     let parked = "SELECT aggregate_sequence, reason FROM parked_events";
     await_rows(&pair.payments_db, parked, &["4,gap"]).await;
 
-    let [fill] = sql_blocks("docs/runbook.md", "InboxEventsMissing");
+    let [fill] = sql_blocks("docs/rare/missing-event.md", "Fill a skipped sequence");
     let fill = fill
         .replace("0197a5c0-0000-7000-8000-000000000001", &order.to_string())
         .replace("=> 2,", "=> 3,")

@@ -1,4 +1,4 @@
-//! Runs `payment-service write-off` as the runbook says.
+//! Runs `payment-service write-off` as docs/rare/refunds.md says.
 
 use e2e_tests::Pair;
 use test_support::outboxctl::{CtlOutput, capture};
@@ -7,24 +7,24 @@ use uuid::Uuid;
 
 use super::monitoring::read;
 
-/// Which of the runbook's two commands to run.
+/// Which of the page's two commands to run.
 #[derive(Clone, Copy)]
 pub enum Mode {
     DryRun,
     Yes,
 }
 
-/// Runs the runbook's command for compose, without a gateway and with addresses on which nobody can
+/// Runs the page's command for compose, without a gateway and with addresses on which nobody can
 /// listen.
 pub async fn run_write_off(database_url: &str, payment: Uuid, mode: Mode) -> CtlOutput {
-    let runbook = read("docs/runbook.md");
+    let page = read("docs/rare/refunds.md");
     let in_container = "docker compose exec payment-service payment-service ";
-    let lines: Vec<&str> = runbook
+    let lines: Vec<&str> = page
         .lines()
         .filter_map(|line| line.trim().strip_prefix(in_container))
         .filter(|arguments| arguments.starts_with("write-off"))
         .collect();
-    let [dry_run, with_yes] = lines.try_into().expect("the runbook has two commands");
+    let [dry_run, with_yes] = lines.try_into().expect("the page has two commands");
     let arguments = match mode {
         Mode::DryRun => dry_run,
         Mode::Yes => with_yes,
