@@ -48,7 +48,7 @@ retry() {
     fi
     cat "$errors" >&2
     if [ "$delay" = none ] || grep -q -E 'progress deadline|NotFound|is invalid' "$errors"; then
-      echo "the release has stopped; see docs/runbook.md#a-release-does-not-finish" >&2
+      echo "the release has stopped; see docs/releases.md#a-release-does-not-finish" >&2
       return 1
     fi
     echo "trying again in $delay s" >&2
@@ -81,7 +81,7 @@ explain_wait() {
         explain_pod "$pod"
       fi
     done
-  echo "still waiting; if this goes on, see docs/runbook.md#a-release-does-not-finish"
+  echo "still waiting; if this goes on, see docs/releases.md#a-release-does-not-finish"
 }
 
 # Waits for a second. Kubernetes gives up on a broken release only after 10 or 30 minutes, and names no cause even then,

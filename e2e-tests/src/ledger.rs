@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 /// A charge at the fake gateway.
 #[derive(Debug, Clone, PartialEq)]
-#[expect(missing_docs, reason = "the fields are those of docs/gateway.md")]
+#[expect(missing_docs, reason = "the fields are those of docs/protocol.md")]
 pub struct LedgerCharge {
     pub id: String,
     pub payment_id: Uuid,

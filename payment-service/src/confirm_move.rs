@@ -195,7 +195,7 @@ impl fmt::Display for Outcome {
             Self::Confirmed(unfinished) => (
                 unfinished,
                 "The move is confirmed. Save this list, and return its money at the old gateway: \
-                 see docs/gateway.md.",
+                 see docs/rare/move-gateway.md.",
             ),
         };
         writeln!(f, "Unfinished at the old gateway: {}", unfinished.len())?;

@@ -22,7 +22,9 @@ async fn fill(ctl: &Ctl, kind: &str, rows: u32) {
          INSERT INTO inbox_timeouts
              SELECT 'Expired', key, gen_random_uuid(), now() + '1 day', jsonb_build_object('ce-aggregatetype', type), '' FROM things;
          INSERT INTO operator_actions (action_id, operator, command, details)
-             SELECT id, 'alice', 'requeue', jsonb_build_object('event_ids', ARRAY[id]) FROM things"
+             SELECT id, 'alice', 'requeue', jsonb_build_object('event_ids', ARRAY[id]) FROM things;
+         -- Otherwise this connection may report its own reads later, when they would count as a command's.
+         SELECT pg_stat_force_next_flush()"
     );
     run(&ctl.db, &insert).await;
     run(&ctl.db, "VACUUM ANALYZE").await;

@@ -117,7 +117,7 @@ fn show_client_commands(stack: &Stack) {
 }
 
 fn show_operator_commands(stack: &Stack) {
-    print_line!("\n{BOLD}Inspect it with outboxctl (docs/runbook.md):{PLAIN}\n");
+    print_line!("\n{BOLD}Inspect it with outboxctl (docs/outboxctl.md):{PLAIN}\n");
     let orders = stack.postgres.url("orders");
     let payments = stack.postgres.url("payments");
     if let Some(server) = orders.strip_suffix("/orders") {

@@ -18,7 +18,7 @@ pub struct Database {
 }
 
 impl Database {
-    /// Runs the SQL of deploy.md as the administrator of a hosted database, who is no superuser.
+    /// Runs the SQL of postgres.md as the administrator of a hosted database, who is no superuser.
     pub async fn new() -> anyhow::Result<Self> {
         let postgres = Postgres::shared().await?;
         let name = format!("tasks_{}", Uuid::now_v7().simple());
@@ -27,7 +27,7 @@ impl Database {
             format!("CREATE ROLE {name} CREATEROLE CREATEDB; SET ROLE {name}");
         execute(&mut db, become_administrator).await?;
 
-        for statement in statements_from("CREATE ROLE shipping_migrate")? {
+        for statement in statements_from("docs/postgres.md", "CREATE ROLE shipping_migrate")? {
             let statement = statement.replace("shipping", &name).replace('…', "secret");
             execute(&mut db, statement).await?;
         }
@@ -60,9 +60,9 @@ impl Database {
     }
 }
 
-/// Returns the lines of a code block in deploy.md, from the line that begins with `start`.
-fn statements_from(start: &str) -> anyhow::Result<Vec<String>> {
-    let page = std::fs::read_to_string(workspace().join("docs/deploy.md"))?;
+/// Returns the lines of a code block in a page, from the line that begins with `start`.
+fn statements_from(path: &str, start: &str) -> anyhow::Result<Vec<String>> {
+    let page = std::fs::read_to_string(workspace().join(path))?;
     let statements: Vec<String> = page
         .lines()
         .map(str::trim)
@@ -70,7 +70,7 @@ fn statements_from(start: &str) -> anyhow::Result<Vec<String>> {
         .take_while(|line| *line != "```")
         .map(str::to_owned)
         .collect();
-    ensure!(!statements.is_empty(), "deploy.md lacks {start}");
+    ensure!(!statements.is_empty(), "{path} lacks {start}");
     Ok(statements)
 }
 
@@ -285,7 +285,7 @@ async fn an_operator_cannot_rewrite_who_has_done_what() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Follows two rotations of deploy.md, as an administrator who is no superuser.
+/// Follows two rotations of secrets.md, as an administrator who is no superuser.
 #[tokio::test]
 #[ignore = "needs psql"]
 async fn a_rotation_locks_out_a_thief_who_is_connected() -> anyhow::Result<()> {
@@ -295,7 +295,7 @@ async fn a_rotation_locks_out_a_thief_who_is_connected() -> anyhow::Result<()> {
     let mut admin = PgConnection::connect(&database.admin).await?;
     execute(&mut admin, format!("SET SESSION AUTHORIZATION {name}")).await?;
     let mut follow = async |start: &str, login: &str| {
-        for statement in statements_from(start)? {
+        for statement in statements_from("docs/secrets.md", start)? {
             let statement = statement
                 .replace("shipping_run", &format!("{name}_{login}"))
                 .replace('…', "secret");
@@ -365,12 +365,13 @@ async fn only_the_role_of_the_service_can_write_a_payment_off() -> anyhow::Resul
     );
     execute(&mut PgConnection::connect(&database.admin).await?, problems).await?;
 
-    let runbook = std::fs::read_to_string(workspace().join("docs/runbook.md"))?;
+    let page = std::fs::read_to_string(workspace().join("docs/rare/refunds.md"))?;
     let in_pod = "kubectl exec deploy/payment-service -- payment-service ";
-    let commands: Vec<&str> = runbook
+    let commands: Vec<&str> = page
         .lines()
         .filter_map(|line| line.trim().strip_prefix(in_pod))
         .collect();
+    assert_eq!(commands.len(), 2);
     for id in [charge, payment] {
         for command in &commands {
             let arguments = command.replace("\"$PAYMENT_ID\"", &id.to_string());

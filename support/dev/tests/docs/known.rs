@@ -9,7 +9,7 @@ use crate::tree::{self, File};
 const IGNORED: [&str; 1] = ["target/"];
 
 /// Variables that our programs read without clap, mostly within their dependencies.
-const OTHER_VARIABLES: [&str; 10] = [
+const OTHER_VARIABLES: [&str; 8] = [
     "FAULT_SEED",
     "HTTPS_PROXY",
     "NO_PROXY",
@@ -17,8 +17,6 @@ const OTHER_VARIABLES: [&str; 10] = [
     "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
     "OTEL_SERVICE_NAME",
     "OTEL_TRACES_SAMPLER",
-    "RUST_BACKTRACE",
-    "RUST_LIB_BACKTRACE",
     "SSL_CERT_FILE",
 ];
 

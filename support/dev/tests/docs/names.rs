@@ -7,6 +7,19 @@ use crate::tree::File;
 /// Programs whose commands a page quotes beside log messages.
 const PROGRAMS: [&str; 4] = ["cargo", "docker", "nats", "outboxctl"];
 
+/// The pages on which a code span of several lowercase words is a log message.
+const RUNBOOK_PAGES: [&str; 9] = [
+    "docs/runbook.md",
+    "docs/outboxctl.md",
+    "docs/releases.md",
+    "docs/rare/correct-order.md",
+    "docs/rare/erase.md",
+    "docs/rare/lost-changes.md",
+    "docs/rare/missing-event.md",
+    "docs/rare/refunds.md",
+    "docs/rare/replicas.md",
+];
+
 /// Returns one line for each broken reference.
 fn problems(page: &File, known: &Known) -> Vec<String> {
     // The changelog has to name what a release has removed. Its links must still work.
@@ -67,7 +80,7 @@ fn missing(page: &File, span: &str, known: &Known) -> Option<String> {
             known.metrics.contains(span) || known.snake_case.contains(span),
         );
     }
-    if page.path == "docs/runbook.md" && is_log_message(span) {
+    if RUNBOOK_PAGES.contains(&page.path.as_str()) && is_log_message(span) {
         return exists("log message", known.has_message(span));
     }
     None
