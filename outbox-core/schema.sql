@@ -967,16 +967,12 @@ $$;
 -- 3. The appends fail and their clients retry, so the barrier stays closed.
 --
 -- So only two appends wait, and the others fail at once.
---
--- The two arguments are unused: no caller passes them.
-CREATE FUNCTION outbox_write_barrier(reconciled_epoch text DEFAULT NULL, is_handler boolean DEFAULT false)
-RETURNS void LANGUAGE plpgsql AS $$
+CREATE FUNCTION outbox_write_barrier() RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     has_place boolean := false;
 BEGIN
     FOR attempt IN 1..100 LOOP
-        EXIT WHEN reconciled_epoch IS NOT NULL
-            OR NOT EXISTS (SELECT FROM outbox_reconciled_epoch WHERE epoch <> database_epoch());
+        EXIT WHEN NOT EXISTS (SELECT FROM outbox_reconciled_epoch WHERE epoch <> database_epoch());
         -- Each place is an advisory lock. It ends with the transaction, so it also works through a
         -- pooler. The table's oid keeps the outboxes of different schemas apart.
         FOR place IN 1..2 LOOP
@@ -989,7 +985,7 @@ BEGIN
         EXIT WHEN EXISTS (SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid)));
         PERFORM pg_sleep(0.1);
     END LOOP;
-    PERFORM outbox_check_write(CASE WHEN is_handler THEN 'handler' ELSE 'application' END);
+    PERFORM outbox_check_write('application');
 END
 $$;
 

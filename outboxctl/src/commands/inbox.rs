@@ -44,7 +44,7 @@ pub struct FilterArgs {
     #[command(flatten)]
     selector: Selector,
     /// Select the events of this subscription.
-    #[arg(long, alias = "consumer", value_name = "NAME")]
+    #[arg(long, value_name = "NAME")]
     subscription: Option<String>,
     /// Select events whose reason or last error contains this text.
     #[arg(long, value_name = "TEXT", value_parser = clap::builder::NonEmptyStringValueParser::new())]

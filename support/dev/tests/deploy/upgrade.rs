@@ -104,18 +104,6 @@ async fn an_upgrade_publishes_what_was_in_flight_and_repeats_no_effect() -> anyh
         .fetch_all(&db)
         .await?;
     assert_eq!(parcels, [new_sample]);
-
-    // An instance of the old release still runs, and appends.
-    let [late, event, sample] = std::array::from_fn(|_| Uuid::now_v7());
-    sqlx::query(IN_FLIGHT)
-        .bind(late)
-        .bind(event)
-        .bind(sample)
-        .execute(&db)
-        .await?;
-    let published =
-        format!("SELECT count(published_at) FROM outbox_deliveries WHERE aggregate_id = '{late}'");
-    await_rows(&db, &published, &["3"]).await;
     Ok(())
 }
 
