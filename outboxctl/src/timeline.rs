@@ -51,12 +51,12 @@ pub struct Wait {
     pub reason: String,
     /// `None` if no attempt is planned.
     pub next_attempt_at: Option<String>,
-    pub repair: Option<Repair>,
+    pub remedy: Option<Remedy>,
 }
 
 /// What an operator can do about a [`Wait`]. A discard is never proposed, because it loses the event.
 #[derive(Debug)]
-pub enum Repair {
+pub enum Remedy {
     Requeue(Uuid),
     Retry {
         table: InboxTable,
@@ -240,7 +240,7 @@ impl Timeline {
                     consumer.name
                 ),
                 next_attempt_at: None,
-                repair: None,
+                remedy: None,
             }));
             self.messages.push(Message {
                 event_id: event.event_id,
@@ -317,7 +317,7 @@ fn outbox_wait(event: &EventRow, service: &str) -> Option<Wait> {
         event_type: event.event_type.clone(),
         reason: format!("is not published, and waits for {cause}{error}"),
         next_attempt_at,
-        repair: (event.state == "failed").then_some(Repair::Requeue(event.event_id)),
+        remedy: (event.state == "failed").then_some(Remedy::Requeue(event.event_id)),
     })
 }
 
@@ -346,7 +346,7 @@ fn inbox_wait(record: &InboxState, service: &str) -> Option<Wait> {
             .to_owned(),
         reason: format!("is {place} in {consumer}, and waits for {cause} ({detail})"),
         next_attempt_at: record.next_attempt_at.clone(),
-        repair: retry.map(|(table, id)| Repair::Retry {
+        remedy: retry.map(|(table, id)| Remedy::Retry {
             table,
             id,
             subscription: consumer.clone(),

@@ -31,6 +31,19 @@ pub struct RecordedAction {
     pub request: Option<Value>,
 }
 
+/// What an operator has done to one event, or to a whole aggregate.
+#[derive(Debug, Clone, Serialize, FromRow)]
+#[allow(missing_docs)]
+pub struct EventAction {
+    pub operator: String,
+    /// Such as `parked discard`.
+    pub command: String,
+    pub at: String,
+    pub event_id: Option<Uuid>,
+    pub event_type: Option<String>,
+    pub consumer: Option<String>,
+}
+
 /// An action with many steps. It is recorded before the first step, so that it leaves a trace even
 /// if the process is killed halfway.
 #[derive(Debug)]
@@ -83,6 +96,30 @@ pub async fn action_details(
         .bind(max_chars)
         .fetch_all(&operator.db)
         .await?)
+}
+
+/// Returns what operators have done to the events `ids`, and to the aggregates `names`.
+pub(super) async fn actions_on(
+    operator: &Operator,
+    ids: &[Uuid],
+    names: &[String],
+) -> sqlx::Result<Vec<EventAction>> {
+    // Both a type and a key may contain a slash, so `a/b/c` can stand for the key `b/c` or `c` too.
+    let keys: Vec<&str> = names
+        .iter()
+        .flat_map(|name| {
+            let after_slashes = name.match_indices('/').map(|(slash, _)| &name[slash + 1..]);
+            std::iter::once(name.as_str()).chain(after_slashes)
+        })
+        .collect();
+    // The planner does not know what the index's expression costs. It would choose a scan, and
+    // unpack every message that the audit log has kept.
+    let begin = "BEGIN; SET LOCAL enable_seqscan = off";
+    let mut tx = operator.db.begin_with(begin).await?;
+    let query = sqlx::query_as(ACTIONS).bind(ids).bind(names).bind(keys);
+    let actions = query.fetch_all(&mut *tx).await?;
+    tx.commit().await?;
+    Ok(actions)
 }
 
 /// Records an action in the transaction that performs it, so that the change cannot commit without
@@ -193,7 +230,8 @@ impl<'a> ActionInParts<'a> {
     }
 }
 
-/// A request may name thousands of ids, and a page of such requests would be huge.
+/// A request may name thousands of ids, and a page of such requests would be huge. The subquery
+/// drops the messages, which PostgreSQL would otherwise unpack again for each use of `details`.
 const NEWEST: &str = "
 SELECT action_id, operator, command, event_count AS count,
        to_json(started_at) #>> '{}' AS started_at,
@@ -202,7 +240,8 @@ SELECT action_id, operator, command, event_count AS count,
        jsonb_set(details -> 'request', '{ids}', jsonb_path_query_array(details, '$.request.ids[0 to 1] ? (@ != null)'), false)
            AS request
 FROM (
-    SELECT * FROM operator_actions
+    SELECT action_id, operator, command, event_count, started_at, ended_at, details - 'events' AS details
+    FROM operator_actions
     WHERE part_of IS NULL AND (started_at, action_id) < ($1::timestamptz, $2)
     ORDER BY started_at DESC, action_id DESC
     LIMIT $3
@@ -217,6 +256,38 @@ FROM (
     (SELECT action_id, details FROM operator_actions WHERE part_of = $1 ORDER BY action_id LIMIT $2 - 1)
 ) part
 ORDER BY action_id";
+
+/// The expression before `?|` is that of the index `operator_actions_subjects`. An action names what
+/// it has touched in one of three ways: with a copy of each row, with a list of ids, or, if it is a
+/// replay, only with its request.
+///
+/// `IN (SELECT …)` is a look-up in a hash table. With `= ANY`, each of an aggregate's thousands of
+/// events would be compared with all the others.
+const ACTIONS: &str = "
+WITH ids AS (SELECT unnest($1::uuid[])), names AS (SELECT unnest($2::text[]))
+SELECT operator, command, to_json(started_at) #>> '{}' AS at, touched.*
+FROM operator_actions, LATERAL (
+    SELECT event_id, event_type, consumer
+    FROM jsonb_path_query(details, '$.* ? (exists(@.aggregate_id))') entry,
+         jsonb_to_record(entry) AS (event_id uuid, event_type text, consumer text, aggregate_type text, aggregate_id text, headers jsonb)
+    WHERE event_id IN (TABLE ids) OR aggregate_id IN (TABLE names) OR aggregate_type || '/' || aggregate_id IN (TABLE names)
+       OR (headers ->> 'ce-aggregatetype') || '/' || aggregate_id IN (TABLE names)
+    UNION ALL
+    SELECT id::uuid, NULL, NULL
+    FROM jsonb_array_elements_text(
+        jsonb_path_query_array(details, CASE command WHEN 'replay' THEN '$.request.ids[*]' ELSE '$.event_ids[*]' END::jsonpath)
+    ) id
+    WHERE (id::uuid IN (TABLE ids)) IS TRUE
+    UNION ALL
+    SELECT NULL, details #>> '{request,type}', NULL WHERE command = 'replay' AND details #>> '{request,aggregate}' = ANY ($3)
+) touched
+WHERE command <> 'erase inbox' AND (
+    jsonb_path_query_array(details, '$.*.aggregate_id')
+    || jsonb_path_query_array(details, '$.*.event_id')
+    || jsonb_path_query_array(details, '$.event_ids[*]')
+    || CASE command WHEN 'replay' THEN jsonb_path_query_array(details, '$.request.*[*]') ELSE '[]' END
+) ?| ($3::text[] || $1::text[])
+ORDER BY started_at";
 
 const ADD_PART: &str = "
 INSERT INTO operator_actions (action_id, operator, command, details, part_of, ended_at)

@@ -439,7 +439,7 @@ WHERE source = $1 AND aggregate_id = $3 AND aggregate_type IN (SELECT 'unordered
   AND erased_sequence = 0";
 
 /// Removes the aggregate's messages from the audit log, into which each retry and discard has
-/// copied them. One action has the events of only one aggregate, so all its entries are redacted.
+/// copied them. One row has the events of only one aggregate, so all its entries are redacted.
 /// The error texts go too, because they may quote a payload.
 const REDACT_ACTIONS: &str = concat!(
     "

@@ -6,11 +6,10 @@ use sqlx::query::QueryAs;
 use sqlx::{FromRow, Postgres};
 use uuid::Uuid;
 
+use super::action::{EventAction, actions_on};
 use super::error::OperatorError;
 use super::list::{EventRow, event_columns};
-use super::names::{
-    full_name, is_inbox_aggregate, is_known, is_outbox_aggregate, keys, outbox_types,
-};
+use super::names::{full_name, is_inbox_aggregate, is_known, is_outbox_aggregate, outbox_types};
 use super::operator::Operator;
 use super::timeouts::{ScheduledTimeout, timeouts_of};
 use crate::outbox::derived::derived_id_range;
@@ -65,19 +64,6 @@ pub struct InboxState {
     pub waits_for: Option<String>,
     /// `None` unless the event is parked, and only waits for this time.
     pub next_attempt_at: Option<String>,
-}
-
-/// What an operator has done to one event, or to a whole aggregate.
-#[derive(Debug, Clone, Serialize, FromRow)]
-#[allow(missing_docs)]
-pub struct EventAction {
-    pub operator: String,
-    /// Such as `parked discard`.
-    pub command: String,
-    pub at: String,
-    pub event_id: Option<Uuid>,
-    pub event_type: Option<String>,
-    pub consumer: Option<String>,
 }
 
 /// The last sequence of another service's aggregate that took effect.
@@ -223,22 +209,6 @@ pub async fn history(
     })
 }
 
-/// Returns what operators have done to the events `ids`, and to the aggregates `names`.
-pub(super) async fn actions_on(
-    operator: &Operator,
-    ids: &[Uuid],
-    names: &[String],
-) -> sqlx::Result<Vec<EventAction>> {
-    // The planner does not know what the index's expression costs. It would choose a scan, and
-    // unpack every message that the audit log has kept.
-    let begin = "BEGIN; SET LOCAL enable_seqscan = off";
-    let mut tx = operator.db.begin_with(begin).await?;
-    let query = sqlx::query_as(ACTIONS).bind(ids).bind(names);
-    let actions = query.fetch_all(&mut *tx).await?;
-    tx.commit().await?;
-    Ok(actions)
-}
-
 /// The inbox knows the ids of an aggregate's events too, for an operator without the producer's
 /// database.
 const FIND_BY_ID: &str = concat!(
@@ -327,38 +297,6 @@ WHERE last_sequence > 0 AND ",
     is_inbox_aggregate!("ARRAY[$1::text]", "aggregate_type"),
     "
 ORDER BY consumer, source"
-);
-
-/// The expression before `?|` is that of the index `operator_actions_subjects`. An action names what
-/// it has touched in one of three ways: with a copy of each row, with a list of ids, or, if it is a
-/// replay, only with its request.
-const ACTIONS: &str = concat!(
-    "
-SELECT operator, command, to_json(started_at) #>> '{}' AS at, touched.*
-FROM operator_actions, LATERAL (
-    SELECT event_id, event_type, consumer
-    FROM jsonb_path_query(details, '$.* ? (exists(@.aggregate_id))') entry,
-         jsonb_to_record(entry) AS (event_id uuid, event_type text, consumer text, aggregate_type text, aggregate_id text, headers jsonb)
-    WHERE event_id = ANY ($1::uuid[]) OR ",
-    is_inbox_aggregate!("$2::text[]"),
-    "
-    UNION ALL
-    SELECT id, NULL, NULL FROM unnest($1) id
-    WHERE details -> 'event_ids' ? id::text OR (command = 'replay' AND details #> '{request,ids}' ? id::text)
-    UNION ALL
-    SELECT NULL, details #>> '{request,type}', NULL WHERE command = 'replay' AND details #>> '{request,aggregate}' = ANY (",
-    keys!("$2"),
-    ")
-) touched
-WHERE command <> 'erase inbox' AND (
-    jsonb_path_query_array(details, '$.*.aggregate_id')
-    || jsonb_path_query_array(details, '$.*.event_id')
-    || jsonb_path_query_array(details, '$.event_ids[*]')
-    || CASE command WHEN 'replay' THEN jsonb_path_query_array(details, '$.request.*[*]') ELSE '[]' END
-) ?| (",
-    keys!("$2"),
-    " || $1::text[])
-ORDER BY started_at"
 );
 
 /// Returns the ids from which a handler may have derived the ids of a request's events. It is

@@ -30,13 +30,13 @@ mod stream_messages;
 mod stream_status;
 mod timeouts;
 
-pub use action::{RecordedAction, action_details, actions};
+pub use action::{EventAction, RecordedAction, action_details, actions};
 pub use audit::{
     Audit, Finding, FindingKind, Loss, LossAudit, SubscriptionAudit, audit, audit_losses,
 };
 pub use erase::{Erased, erase};
 pub use error::OperatorError;
-pub use history::{EventAction, InboxState, SequenceRow, ServiceHistory, Subject, history};
+pub use history::{InboxState, SequenceRow, ServiceHistory, Subject, history};
 pub use hooks::{ExternalStep, external_steps};
 pub use ignore::{IgnoredType, ignore};
 pub use impact::{Impact, TypeImpact};
@@ -64,4 +64,7 @@ pub use timeouts::{
 };
 
 pub use crate::recovery::incidents::IncidentKind;
+
+/// The subscription name under which a service's timeouts are parked, and become dead letters.
+pub const TIMEOUTS: &str = crate::timeouts::NAME;
 pub use crate::telemetry::gauges::OldTransaction;

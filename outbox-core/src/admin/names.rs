@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use uuid::Uuid;
 
+use super::action::actions_on;
 use super::error::OperatorError;
 use super::operator::Operator;
 
@@ -157,7 +158,7 @@ pub async fn is_known(operators: &[&Operator], name: &str) -> Result<bool, Opera
         if is_stored.map_err(|error| operator.context(error))? {
             return Ok(true);
         }
-        let actions = super::history::actions_on(operator, &ids, &[name.to_owned()]).await;
+        let actions = actions_on(operator, &ids, &[name.to_owned()]).await;
         if !actions.map_err(|error| operator.context(error))?.is_empty() {
             return Ok(true);
         }

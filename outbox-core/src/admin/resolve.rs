@@ -4,7 +4,7 @@
 //! a consumer, so no handler can apply an event while an operator discards it. `plan` decides what
 //! happens to each event, and `apply` does it. A dry run only plans, so it takes no lock.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -139,13 +139,12 @@ pub async fn resolve_events(
 }
 
 fn unknown_ids(filter: &InboxFilter, events: &[InboxEvent]) -> Vec<Uuid> {
-    let found: HashSet<Uuid> = events
+    let found: Vec<Uuid> = events
         .iter()
         .flat_map(|event| [Some(event.id), event.event_id])
         .flatten()
         .collect();
-    let ids = filter.selection.ids.iter().flatten();
-    ids.filter(|id| !found.contains(id)).copied().collect()
+    filter.selection.missing(&found)
 }
 
 /// A message that was malformed when it arrived has no aggregate, and so stands alone.
@@ -543,6 +542,11 @@ const DISCARD_TIMEOUT: &str = "
 
 /// The consumer prefers the retries with the fewest failures. So `failures` goes back to at most 1,
 /// or an event that has failed twenty times would still wait behind all the others.
+///
+/// A lease is kept. Without it, a second instance or a discard could take an event whose call is
+/// under way.
 const MAKE_PARKED_DUE: &str = "
-    UPDATE parked_events SET next_attempt_at = now(), scheduled_at = now(), attempts = 0, failures = least(failures, 1)
+    UPDATE parked_events
+    SET next_attempt_at = CASE WHEN {is_leased} THEN next_attempt_at ELSE now() END,
+        scheduled_at = now(), attempts = 0, failures = least(failures, 1)
     WHERE (consumer = $1) IS TRUE AND event_id = ANY ($2)";

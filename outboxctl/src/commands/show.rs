@@ -5,7 +5,7 @@ use outbox_core::admin::{self, Operator, OperatorError};
 
 use crate::format::shell_word;
 use crate::output::Output;
-use crate::timeline::{Repair, Timeline, Wait, event_fields};
+use crate::timeline::{Remedy, Timeline, Wait, event_fields};
 
 /// Show the history of an event, an aggregate or a request.
 #[derive(clap::Args)]
@@ -105,9 +105,9 @@ impl ShowArgs {
 
 /// The dry run of the repair.
 fn repair_command(wait: &Wait) -> Option<String> {
-    match wait.repair.as_ref()? {
-        Repair::Requeue(id) => Some(format!("outboxctl requeue {id}")),
-        Repair::Retry {
+    match wait.remedy.as_ref()? {
+        Remedy::Requeue(id) => Some(format!("outboxctl requeue {id}")),
+        Remedy::Retry {
             table,
             id,
             subscription,

@@ -173,9 +173,15 @@ async fn confirm(State(ui): State<Ui>, Path(id): Path<Uuid>, RawBody(form): RawB
     Redirect::to(&format!("/change/{id}")).into_response()
 }
 
+/// Supervises the repair. Otherwise its page would say "Running" for ever after a panic.
 async fn run(ui: Ui, job: Arc<Job>, name: String) {
-    let report = job.preview.run(&ui, &name, |done| job.advance(done)).await;
-    job.end(report.map_err(|error| error_chain(&job.preview.operator.context(error))));
+    let running = Arc::clone(&job);
+    let repair = tokio::spawn(async move {
+        let Job { preview, .. } = &*running;
+        let report = preview.run(&ui, &name, |done| running.advance(done)).await;
+        report.map_err(|error| error_chain(&preview.operator.context(error)))
+    });
+    job.end(repair.await.unwrap_or_else(|error| Err(error.to_string())));
 }
 
 async fn follow(State(ui): State<Ui>, Path(id): Path<Uuid>, request: LiveRequest) -> Response {

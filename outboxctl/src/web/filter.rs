@@ -67,13 +67,12 @@ impl Filter {
             .map(|id| id.parse().map_err(|_| invalid("id", id)))
             .transpose()?;
         let since = match given(&self.since) {
-            Some(age) => Some(
-                operator
-                    .at(TimeBound::Ago(
-                        duration(&age).map_err(|_| invalid("age", age))?,
-                    ))
-                    .await?,
-            ),
+            Some(age) => {
+                let age = duration(&age).map_err(|reason| {
+                    OperatorError::Refused(format!("invalid age {age:?}: {reason}"))
+                })?;
+                Some(operator.at(TimeBound::Ago(age)).await?)
+            }
             None => None,
         };
         let selection = Selection {

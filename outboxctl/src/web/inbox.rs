@@ -15,7 +15,7 @@ use super::components::{
     aggregate_link, ago, alerts, error, event_link, fields, id_link, table, text, verbatim,
 };
 use super::filter::{Filter, input};
-use super::repair::{Repair, TIMEOUTS, TIMEOUTS_ARE_KEPT};
+use super::repair::{Repair, TIMEOUTS_ARE_KEPT};
 use super::{LiveRequest, Ui, ask};
 
 const LIMIT: i64 = 100;
@@ -157,7 +157,7 @@ async fn show(ui: Ui, inbox_table: InboxTable, id: Uuid) -> Result<Markup, Opera
         @if found.is_empty() && errors.is_empty() { p { "Not found. The event may have been retried, applied or discarded." } }
         @for (filter, row) in found {
             h2 { "Subscription " (text(&filter.subscription)) " of " (filter.service) }
-            @let is_timeout = filter.subscription == TIMEOUTS;
+            @let is_timeout = filter.subscription == admin::TIMEOUTS;
             (repair_button(&ui, retry, &filter)) " "
             @if !is_timeout { (repair_button(&ui, discard, &filter)) " " }
             @if let Some(id) = row.event.event_id { "Timeline " (event_link(id)) }

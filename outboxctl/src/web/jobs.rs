@@ -6,11 +6,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use outbox_core::admin::OperatorError;
 use uuid::Uuid;
 
-use super::repair::{Preview, RepairReport};
+use super::repair::Preview;
+use super::report::RepairReport;
 
 /// A new preview pushes out the oldest ones that are not running, to stay within both limits.
 const MAX_JOBS: usize = 100;
 const MAX_EVENTS: i64 = 100_000;
+
+/// While this many repairs run, a new preview is refused.
+const MAX_RUNNING: usize = 10;
 
 /// The newest repairs, oldest first.
 #[derive(Clone, Default)]
@@ -34,11 +38,13 @@ pub(super) struct Progress {
 impl Jobs {
     pub fn add(&self, preview: Preview) -> Result<Arc<Job>, OperatorError> {
         let mut jobs = lock(&self.0);
-        while !has_room(&jobs, &preview) {
-            let Some(oldest) = jobs.iter().position(|job| !job.is_running()) else {
-                let reason = "too many repairs are running: wait until one has ended";
-                return Err(OperatorError::Refused(reason.to_owned()));
-            };
+        if jobs.iter().filter(|job| job.is_running()).count() >= MAX_RUNNING {
+            let reason = "too many repairs are running: wait until one has ended";
+            return Err(OperatorError::Refused(reason.to_owned()));
+        }
+        while !has_room(&jobs, &preview)
+            && let Some(oldest) = jobs.iter().position(|job| !job.is_running())
+        {
             jobs.remove(oldest);
         }
         let job = Arc::new(Job {
@@ -56,8 +62,9 @@ impl Jobs {
 }
 
 fn has_room(jobs: &VecDeque<Arc<Job>>, preview: &Preview) -> bool {
-    let events: i64 = jobs.iter().map(|job| job.preview.count).sum();
-    jobs.is_empty() || (jobs.len() < MAX_JOBS && events + preview.count <= MAX_EVENTS)
+    let idle = jobs.iter().filter(|job| !job.is_running());
+    let events: i64 = idle.map(|job| job.preview.count).sum();
+    jobs.len() < MAX_JOBS && events + preview.count <= MAX_EVENTS
 }
 
 impl Job {

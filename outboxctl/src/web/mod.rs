@@ -18,6 +18,7 @@ mod layout;
 mod live;
 mod pipeline;
 mod repair;
+mod report;
 mod timeline;
 
 use std::fmt;

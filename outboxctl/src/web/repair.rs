@@ -4,28 +4,27 @@ use std::time::Duration;
 
 use maud::{Markup, html};
 use outbox_core::admin::{
-    self, DryRun, Impact, InboxEvent, InboxFilter, InboxTable, Incident, Operator, OperatorError,
-    Repaired, Resolution, Resolved, Selection, State, TimeBound,
+    self, DryRun, InboxEvent, InboxFilter, InboxTable, Operator, OperatorError, Resolution,
+    Resolved, Selection, State, TIMEOUTS, TimeBound,
 };
+use outbox_core::db::with_timeout;
 use serde::Deserialize;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::Ui;
-use super::components::{escape, event_link, table, text};
+use super::components::{escape, table, text};
 use super::filter::Filter;
+use super::report::{RepairReport, impact_table, inbox_report, incident_table};
 use crate::format::{self, counted};
-
-/// How many events a summary lists.
-const MAX_ROWS: usize = 100;
-
-/// The name under which a service's timeouts are parked, and become dead letters.
-pub(super) const TIMEOUTS: &str = "timeouts";
 
 pub(super) const TIMEOUTS_ARE_KEPT: &str = "The web UI discards no timeout, because a timeout may be all that \
     follows up on a payment. \"Cancel a timeout\" in the runbook says when outboxctl may discard one.";
 
 const EVENTS_PER_SECOND: u32 = 500;
+
+/// The limit for a repair that is one transaction, in case its connection is silently dropped.
+const TRANSACTION_TIMEOUT: Duration = Duration::from_mins(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
@@ -42,13 +41,6 @@ pub(super) enum Repair {
     Resolve,
 }
 
-/// What a repair has done, or would do.
-#[derive(Clone)]
-pub(super) struct RepairReport {
-    pub count: i64,
-    pub summary: Markup,
-}
-
 /// What an operator sees before a repair. The repair changes nothing but this.
 pub(super) struct Preview {
     pub operator: Operator,
@@ -62,8 +54,8 @@ pub(super) struct Preview {
 /// What a preview has found. Its filter may match more by the time of the confirmation.
 enum Target {
     Inbox(Box<InboxEvents>),
-    /// The failed events, by their ids.
-    Failed(Selection),
+    /// The failed events, by their ids, and the text that their errors were searched for.
+    Failed(Selection, Option<String>),
     /// The published events, up to the time of the preview.
     Published(Selection),
     /// The leases of this worker.
@@ -200,7 +192,7 @@ impl Preview {
     pub(super) fn event_id(&self) -> Option<Uuid> {
         match &self.target {
             Target::Inbox(selected) if selected.events.len() == 1 => selected.events[0].event_id,
-            Target::Failed(_) | Target::Published(_) => self.filter.of.parse().ok(),
+            Target::Failed(..) | Target::Published(_) => self.filter.of.parse().ok(),
             _ => None,
         }
     }
@@ -217,7 +209,7 @@ impl Target {
             Repair::Discard => (InboxTable::DeadLetters, Resolution::Discard),
             Repair::RetryParked => (InboxTable::Parked, Resolution::Retry),
             Repair::DiscardParked => (InboxTable::Parked, Resolution::Discard),
-            Repair::Requeue => return Ok(Self::Failed(failed_events(operator, filter).await?)),
+            Repair::Requeue => return failed_events(operator, filter).await,
             Repair::Replay => {
                 return Ok(Self::Published(Selection {
                     until: Some(operator.at(TimeBound::Ago(Duration::ZERO)).await?),
@@ -249,9 +241,15 @@ impl Target {
                 let result = selected.resolve(operator, dry_run, progress).await?;
                 Ok(inbox_report(&result, selected.events.len()))
             }
-            Self::Failed(ids) => Ok(admin::requeue(operator, ids, None, dry_run).await?.into()),
+            Self::Failed(ids, error) => {
+                let requeue = admin::requeue(operator, ids, error.as_deref(), dry_run);
+                Ok(with_timeout(TRANSACTION_TIMEOUT, requeue).await?.into())
+            }
             Self::Published(selection) => replay(ui, operator, selection, dry_run, progress).await,
-            Self::Leases(worker) => Ok(admin::release(operator, worker, dry_run).await?.into()),
+            Self::Leases(worker) => {
+                let release = admin::release(operator, worker, dry_run);
+                Ok(with_timeout(TRANSACTION_TIMEOUT, release).await?.into())
+            }
             Self::MissingEvents => republish(ui, operator, dry_run).await,
             Self::Incidents(kind) => resolve_incidents(operator, kind, dry_run).await,
         }
@@ -294,7 +292,7 @@ impl InboxEvents {
     }
 }
 
-async fn failed_events(operator: &Operator, filter: &Filter) -> Result<Selection, OperatorError> {
+async fn failed_events(operator: &Operator, filter: &Filter) -> Result<Target, OperatorError> {
     let InboxFilter {
         selection, error, ..
     } = filter.resolve(operator).await?;
@@ -305,10 +303,11 @@ async fn failed_events(operator: &Operator, filter: &Filter) -> Result<Selection
         limit: i64::MAX,
     };
     let events = admin::list(operator, &filter).await?;
-    Ok(Selection {
+    let ids = Selection {
         ids: Some(events.iter().map(|event| event.event_id).collect()),
         ..filter.selection
-    })
+    };
+    Ok(Target::Failed(ids, filter.error))
 }
 
 async fn replay(
@@ -382,97 +381,4 @@ async fn resolve_incidents(
         count: (report.incidents.len() + report.lost_changes.len()) as i64,
         summary,
     })
-}
-
-impl From<Repaired> for RepairReport {
-    fn from(result: Repaired) -> Self {
-        let summary = html! {
-            (changed_meanwhile(result.refused.len()))
-            @if result.successors > 0 { p { "This unblocks " (format::events(result.successors as i64)) "." } }
-            @if result.impact.total.events > 0 { (impact_table(&result.impact)) }
-        };
-        Self {
-            count: result.impact.total.events,
-            summary,
-        }
-    }
-}
-
-fn changed_meanwhile(count: usize) -> Markup {
-    html! {
-        @if count > 0 {
-            p.error { "A service or another operator has dealt with " (format::events(count as i64)) " since the preview." }
-        }
-    }
-}
-
-/// Reports on a retry or a discard of `selected` events.
-fn inbox_report(result: &Resolved, selected: usize) -> RepairReport {
-    let summary = html! {
-        (changed_meanwhile(selected - result.resolved.len() - result.refused.len()))
-        @for (aggregate, first, last) in result.skipped.iter().take(MAX_ROWS) {
-            p.error { "The sequences " (first) " to " (last) " of " (escape(aggregate)) " never arrived and are skipped." }
-        }
-        @if result.skipped.len() > MAX_ROWS {
-            p.error { "The same goes for " (counted((result.skipped.len() - MAX_ROWS) as i64, "more gap")) "." }
-        }
-        @if !result.refused.is_empty() {
-            h2 { "Refused: " (result.refused.len()) }
-            (event_table(result.refused.iter().map(|(event, reason)| (event, reason))))
-            @if !result.resolved.is_empty() { h2 { "Accepted: " (result.resolved.len()) } }
-        }
-        @if !result.resolved.is_empty() { (event_table(result.resolved.iter().map(|event| (event, &event.reason)))) }
-        @if !result.waiting.is_empty() {
-            h2 { "Waiting behind them, and next to take effect: " (result.waiting.len()) }
-            (event_table(result.waiting.iter().map(|event| (event, &event.reason))))
-        }
-    };
-    RepairReport {
-        count: result.resolved.len() as i64,
-        summary,
-    }
-}
-
-fn event_table<'a>(events: impl ExactSizeIterator<Item = (&'a InboxEvent, &'a String)>) -> Markup {
-    let count = events.len();
-    let rows = events.take(MAX_ROWS).map(|(event, reason)| {
-        [
-            text(event.event_type.as_deref().unwrap_or("malformed")),
-            event.event_id.map_or_else(|| text(event.id), event_link),
-            text(&event.consumer),
-            text(reason),
-        ]
-    });
-    html! {
-        (table(["Type", "Event", "Subscription", "Reason"], rows))
-        @if count > MAX_ROWS { p.quiet { "These are the first " (MAX_ROWS) " of " (count) "." } }
-    }
-}
-
-fn incident_table(incidents: &[Incident]) -> Markup {
-    let rows = incidents.iter().map(|incident| {
-        [
-            text(&incident.kind),
-            text(&incident.stream),
-            text(incident.events),
-        ]
-    });
-    table(["Incident", "Stream", "Events"], rows)
-}
-
-fn impact_table(impact: &Impact) -> Markup {
-    let time = |time: &Option<String>| html! { @if let Some(at) = time { time datetime=(at) { (format::time(at)) } } };
-    table(
-        ["Type", "Events", "Aggregates", "Oldest", "Newest"],
-        impact.types.iter().map(|part| {
-            let name = part.event_type.as_deref().unwrap_or_default();
-            [
-                text(name),
-                text(part.events),
-                text(part.aggregates),
-                time(&part.oldest),
-                time(&part.newest),
-            ]
-        }),
-    )
 }

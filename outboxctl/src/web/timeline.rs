@@ -14,7 +14,7 @@ use super::filter::Filter;
 use super::repair::Repair;
 use super::{LiveRequest, Ui};
 use crate::format::{elapsed, time};
-use crate::timeline::{self, Timeline, Wait, event_fields};
+use crate::timeline::{Remedy, Timeline, Wait, event_fields};
 
 #[derive(Debug, Clone, Deserialize)]
 pub(super) struct Params {
@@ -77,11 +77,11 @@ async fn render(ui: Ui, subject: String) -> Result<Markup, OperatorError> {
 }
 
 fn wait_row(ui: &Ui, wait: &Wait) -> [Markup; 4] {
-    let repair = match &wait.repair {
-        Some(timeline::Repair::Requeue(id)) => {
+    let repair = match &wait.remedy {
+        Some(Remedy::Requeue(id)) => {
             repair_button(ui, Repair::Requeue, &Filter::of(&wait.service, id))
         }
-        Some(timeline::Repair::Retry { table, id, .. }) => {
+        Some(Remedy::Retry { table, id, .. }) => {
             html! { a href={ "/" (table) "/" (id) } { "Inspect and retry" } }
         }
         None => Markup::default(),

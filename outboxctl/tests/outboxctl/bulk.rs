@@ -74,6 +74,8 @@ async fn a_discard_stops_at_an_event_that_a_consumer_is_handling() {
     let claim = "UPDATE parked_events SET reason = 'retry', lease_id = gen_random_uuid(), next_attempt_at = now() + interval '1 hour'
                  WHERE aggregate_sequence = 1";
     run(&outbox.db, claim).await;
+    // A retry must leave the lease alone.
+    ctl.json(&["parked", "retry", "--all", "--yes"]).await;
 
     let discard = ["parked", "discard", "--all", "--json", "--yes"];
     for arguments in [&discard[..4], &discard] {

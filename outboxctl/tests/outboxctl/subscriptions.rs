@@ -134,6 +134,8 @@ async fn each_subscription_is_named_filtered_and_retried_separately() {
             "{page}"
         );
     }
+    let page = load_page(&ui, "/dead-letters?since=30M").await;
+    assert!(page.contains("write 30m for minutes"), "{page}");
     let job = ui
         .preview("service=things&repair=retry&subscription=ledger")
         .await;

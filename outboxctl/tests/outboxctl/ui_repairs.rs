@@ -224,6 +224,7 @@ async fn failed_events_are_requeued_by_the_filter_of_their_list() {
     for (aggregate, is_failed) in [(matching, false), (other, true), (later, true)] {
         assert_eq!(outbox.state(aggregate, 1).await.is_failed, is_failed);
     }
+    assert_eq!(ctl.actions().await[0].4["request"]["error"], "refused");
 }
 
 #[tokio::test]

@@ -90,6 +90,8 @@ async fn measure(bench: &Bench, factor: u64) -> anyhow::Result<Vec<Figure>> {
         &discard,
         LINEAR,
     ));
+    let show = fastest(&ctl, "show busy").await?;
+    figures.push(Figure::time("show after that discard", &show, LINEAR));
 
     insert(&dead_letters(
         count(LARGE_DEAD_LETTERS),
