@@ -8,6 +8,23 @@
 //! assert_eq!(inbox.deliver("ABC-1", 1, &event).await?, Outcome::Duplicate);
 //! # Ok(()) }
 //! ```
+//!
+//! These are the cases that you will usually want. If an outcome surprises you, read
+//! `inbox.errors().await`.
+//!
+//! | To test | Do this |
+//! |---|---|
+//! | a duplicate | Deliver the same sequence twice, as above. |
+//! | a gap | Deliver sequence 2 before sequence 1. The inbox parks event 2. |
+//! | a retry | Let the handler fail, and call `retry_parked`, which skips the backoff. You always need that with the fake `ThirdParty`, whose first request fails. |
+//! | a long outage | Keep the other system down, call `retry_parked` 25 times, and deliver again. You get `Outcome::Parked` if the handler returns `Unavailable`, and `Outcome::Dead` if a plain `?` has used up the attempts. |
+//!
+//! # Share a database between tests
+//!
+//! Stop any runtime before you truncate the tables, and leave out `_outbox_migrations` and your own
+//! table of migrations. Then call `migrate`, which puts back the few rows that the library always
+//! needs. Give the next test a new stream, because the library would take an empty outbox beside the
+//! old stream for a restored backup, and bring the old events back.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

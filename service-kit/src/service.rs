@@ -218,6 +218,10 @@ impl Service {
     /// Unless `HTTP_ADDR` is a loopback address, a service with routes starts only with `OIDC_ISSUER`
     /// or with `ALLOW_ANONYMOUS=true`. A response gets `Cache-Control: no-store`, unless your route
     /// sets that header itself.
+    ///
+    /// A layer on your router runs after the check of the bearer token. As in plain axum, `layer` also
+    /// wraps the response to an unknown path, so add a guard with `route_layer`. Behind a load balancer,
+    /// `ConnectInfo<SocketAddr>` has the load balancer's address.
     pub fn with_routes(
         mut self,
         routes: impl FnOnce(&AppState) -> OpenApiRouter + Send + 'static,

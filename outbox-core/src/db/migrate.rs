@@ -36,6 +36,17 @@ const LOCK: &str = "SELECT pg_advisory_xact_lock(hashtext('outbox-core migration
 /// Checks the database, then creates or upgrades the library's tables. Any number of processes may
 /// call it at once.
 ///
+/// The tables go into the first schema of the pool's `search_path`. If you give them a schema of their
+/// own, as this crate's README shows:
+///
+/// - `outboxctl` needs the option too. Do not export that URL, because your migrations could get it:
+///   `outboxctl --database-url 'postgres://…/shipping?options[search_path]=outbox,public' status`.
+/// - A pooler may not pass the option on. In that case, give the pool a second role with that
+///   `search_path`.
+///
+/// service-kit runs your migrations on the library's pool. So with service-kit, keep all tables in one
+/// schema, and rename yours if a name is taken.
+///
 /// # Errors
 /// [`SetupError::Unsupported`] before any change, for example if the application has a table with
 /// one of the library's names.

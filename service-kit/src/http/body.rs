@@ -45,6 +45,10 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// async fn add_room(JsonBody(room): JsonBody<Room>) {}
 /// ```
 ///
+/// For an `Option`, put the rules into `inner`, as in
+/// `#[garde(inner(length(chars, max = 500), custom(has_no_nul)))]`. To show the same rules in the
+/// OpenAPI document, add `#[schema(max_length = 500, pattern = r"^[^\x00]*$")]`.
+///
 /// A wrong body gets 422, and `errors` has the path of the field. For example,
 /// `{"name": "Attic"}` gets `"errors": {"price_cents": "is missing"}`. serde stops at the first
 /// field that is missing or has a wrong type. If all types are right, the response names every

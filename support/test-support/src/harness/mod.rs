@@ -169,6 +169,20 @@ impl Harness {
     /// that the run has published the same types of event as the first run. It finds these events
     /// by the id, so use the id in their keys or in their payloads.
     ///
+    /// The harness also checks that no event becomes a dead letter, that no aggregate skips a
+    /// sequence, that each timeout has a working handler, and that the service's `deploy/nats.conf`
+    /// lacks no permission.
+    ///
+    /// # When a scenario fails
+    /// In the message, "pass 3" means the third time that the service has reached a crash point. If
+    /// the message names `FAULT_SEED`, set that variable to run the same faults again.
+    ///
+    /// The harness waits 30 seconds for the start and for each step. If that time has passed, read
+    /// what it has last seen, which is often the fault itself. The message shows only an event's last
+    /// error. A few tries that end in the 503 or the closed connection of `ThirdParty` are normal, but
+    /// dozens mean that the tries in between fail in your own code, so run the test again to see that
+    /// error. If you see no fault, run the test alone, or raise `E2E_WAIT_SECONDS`.
+    ///
     /// # Panics
     /// If a run fails, or if `outboxctl status` or `outboxctl audit` would report a problem. The
     /// message begins with what the harness had done to the service, and ends with the service's
