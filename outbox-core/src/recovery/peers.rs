@@ -7,7 +7,8 @@
 //! So a process that starts asks on the broker who else serves its names, and each running instance
 //! answers with the epoch of its database. If only instances of another *writable* database answer,
 //! the process is refused: it is unready, does no work, and asks again every second. Nothing is
-//! stored, so the refusal ends by itself when the other instances are gone.
+//! stored, so the refusal ends by itself six seconds after the other instances are gone. A refused
+//! process also waits six seconds after an outage of the broker, so that they can reconnect.
 //!
 //! A move to a new database does not look like a copy, because the old database is closed or
 //! read-only by then. Nor does a failover, because an instance reads the epoch at the moment when it

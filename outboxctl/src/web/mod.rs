@@ -1,7 +1,17 @@
 //! The operator's web UI.
 //!
 //! Pages are rendered on the server and work without JavaScript. Server-sent events keep them
-//! current.
+//! current. A repair changes only the events that its preview has shown, and continues if the
+//! operator leaves its page. A request carries `UI_TOKEN` as its password or as a bearer token, and
+//! failed logins are logged.
+//!
+//! A proxy in front of the UI must:
+//!
+//! - Pass the browser's `Host` header on, with its port. Otherwise each repair seems to come from
+//!   another site, and gets 403. In nginx, write `proxy_set_header Host $http_host;`.
+//! - Not buffer responses, or the pages do not update. The UI tells nginx so by itself.
+//! - Serve the UI at the root of the host name, because its links begin with `/`.
+//! - Send all requests of a browser to the same instance, because previews live in its memory.
 
 mod actions;
 mod backlog;
