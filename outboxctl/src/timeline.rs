@@ -1,5 +1,6 @@
 //! The history of an event, an aggregate or a request, from all databases and the broker.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use outbox_core::Broker;
@@ -58,6 +59,7 @@ pub struct Wait {
 #[derive(Debug)]
 pub enum Remedy {
     Requeue(Uuid),
+    Replay(Uuid),
     Retry {
         table: InboxTable,
         id: Uuid,
@@ -77,6 +79,9 @@ pub struct Timeline {
     pub steps: Vec<Step>,
     #[serde(skip)]
     pub waits: Vec<Wait>,
+    /// The published events whose messages have gone from the stream before their time.
+    #[serde(skip)]
+    gone: HashSet<Uuid>,
 }
 
 #[derive(Debug, Serialize)]
@@ -159,6 +164,9 @@ impl Timeline {
             }
             timeline.databases.push(history);
         }
+        let inboxes = timeline.databases.iter().flat_map(|history| &history.inbox);
+        let received: HashSet<Uuid> = inboxes.filter_map(|record| record.event_id).collect();
+        let lost = &timeline.gone - &received;
         for history in &timeline.databases {
             timeline.steps.extend(
                 history
@@ -183,6 +191,11 @@ impl Timeline {
                     .iter()
                     .filter_map(|event| outbox_wait(event, service)),
             );
+            let events = history.outbox.iter();
+            let lost = events.filter(|event| lost.contains(&event.event_id));
+            timeline
+                .waits
+                .extend(lost.map(|event| lost_wait(event, service)));
             timeline.waits.extend(
                 history
                     .inbox
@@ -211,6 +224,11 @@ impl Timeline {
                 ..
             }) = admin::message_of(broker, &stream.name, event).await?
             else {
+                let age = event.published_at.as_deref().and_then(parse);
+                let age = age.map(|at| (OffsetDateTime::now_utc() - at).as_seconds_f64());
+                if age.is_some_and(|age| stream.max_age_seconds.is_none_or(|max| age < max)) {
+                    self.gone.insert(event.event_id);
+                }
                 continue;
             };
             let consumers = stream
@@ -319,6 +337,16 @@ fn outbox_wait(event: &EventRow, service: &str) -> Option<Wait> {
         next_attempt_at,
         remedy: (event.state == "failed").then_some(Remedy::Requeue(event.event_id)),
     })
+}
+
+fn lost_wait(event: &EventRow, service: &str) -> Wait {
+    Wait {
+        service: service.to_owned(),
+        event_type: event.event_type.clone(),
+        reason: "has gone from its place in the stream, and none of the inboxes that were searched has it".to_owned(),
+        next_attempt_at: None,
+        remedy: Some(Remedy::Replay(event.event_id)),
+    }
 }
 
 fn inbox_wait(record: &InboxState, service: &str) -> Option<Wait> {

@@ -112,9 +112,9 @@ pub(super) async fn actions_on(
             std::iter::once(name.as_str()).chain(after_slashes)
         })
         .collect();
-    // The planner does not know what the index's expression costs. It would choose a scan, and
-    // unpack every message that the audit log has kept.
-    let begin = "BEGIN; SET LOCAL enable_seqscan = off";
+    // The planner does not know what the index's expression costs. It would scan the table, or its
+    // index by time, and unpack every message that the audit log has kept.
+    let begin = "BEGIN; SET LOCAL enable_seqscan = off; SET LOCAL enable_indexscan = off";
     let mut tx = operator.db.begin_with(begin).await?;
     let query = sqlx::query_as(ACTIONS).bind(ids).bind(names).bind(keys);
     let actions = query.fetch_all(&mut *tx).await?;

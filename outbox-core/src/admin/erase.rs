@@ -119,6 +119,9 @@ pub async fn erase(
         .iter()
         .map(|(_, sequence, _)| *sequence)
         .fold(outbox.try_get(0)?, i64::max);
+    if target.last_sequence == 0 {
+        ensure_no_other_producer(services, &target).await?;
+    }
     let last_message = messages.last().map_or(0, |(at, ..)| *at);
     let unchecked = ensure_consumed(producer, services, broker, &spec.name, last_message).await?;
 
@@ -234,6 +237,28 @@ async fn ensure_consumed(
         }
     }
     Ok(unchecked)
+}
+
+/// Fails if the aggregate belongs to another service. With the two databases mixed up, the erasure
+/// would find nothing, and look like a repeated one.
+async fn ensure_no_other_producer(
+    services: &[Operator],
+    target: &Target<'_>,
+) -> Result<(), OperatorError> {
+    let mut sources = BTreeSet::<String>::new();
+    for service in services {
+        let query = target
+            .query(SOURCES)
+            .try_map(|row| row.try_get::<String, _>(0));
+        let found = query.fetch_all(&service.db).await;
+        sources.extend(found.map_err(|error| service.context(error))?);
+    }
+    match sources.first() {
+        Some(other) if !sources.contains(target.source) => Err(OperatorError::Refused(format!(
+            "the aggregate's events come from {other}, so DATABASE_URL must name that service's database"
+        ))),
+        _ => Ok(()),
+    }
 }
 
 /// The copies of the aggregate's events from which an inbox could still get them.
@@ -404,6 +429,11 @@ FROM outbox_events event
 LEFT JOIN outbox_deliveries USING (event_id)
 LEFT JOIN recovered_events USING (event_id)
 WHERE event.aggregate_type = $2 AND event.aggregate_id = $3";
+
+const SOURCES: &str = "
+SELECT source FROM outbox_source WHERE EXISTS (SELECT FROM outbox_events WHERE aggregate_type = $2 AND aggregate_id = $3)
+UNION
+SELECT source FROM inbox_sequences WHERE aggregate_type = $2 AND aggregate_id = $3";
 
 const PUBLISHED: &str = "
 SELECT event_id, event_type, event.aggregate_sequence, event.created_at, published_at

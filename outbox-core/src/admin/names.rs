@@ -106,6 +106,7 @@ pub async fn stored_spelling(
     operators: &[&Operator],
     typed: &str,
 ) -> Result<String, OperatorError> {
+    let typed = without_padding(operators, typed).await?;
     let (prefix, key) = split(typed);
     if let Ok(id) = Uuid::try_parse(key) {
         let usual = format!("{prefix}{id}");
@@ -124,6 +125,7 @@ pub async fn stored_spelling(
 ///
 /// Fails with [`OperatorError::Refused`] if several ids end in these digits.
 pub async fn full_name(operators: &[&Operator], typed: &str) -> Result<String, OperatorError> {
+    let typed = without_padding(operators, typed).await?;
     let (prefix, key) = split(typed);
     let digits = key.trim_start_matches(['…', '.']).to_ascii_lowercase();
     let is_short =
@@ -164,6 +166,15 @@ pub async fn is_known(operators: &[&Operator], name: &str) -> Result<bool, Opera
         }
     }
     Ok(false)
+}
+
+/// Removes the white space that comes with a pasted name, unless it is part of a stored key.
+async fn without_padding<'a>(
+    operators: &[&Operator],
+    typed: &'a str,
+) -> Result<&'a str, OperatorError> {
+    let is_padded = typed.trim() != typed && !is_known(operators, typed).await?;
+    Ok(if is_padded { typed.trim() } else { typed })
 }
 
 /// Splits `order/42` into `order/` and `42`.

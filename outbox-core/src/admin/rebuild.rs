@@ -42,6 +42,8 @@ struct Projection {
     is_ordered: bool,
     has_external_calls: bool,
     projection_tables: Vec<String>,
+    /// Those tables and their partitions, which a deletion empties too.
+    emptied_tables: Vec<String>,
 }
 
 /// The sequences in the stream, by source and aggregate.
@@ -81,8 +83,9 @@ pub async fn rebuild(
             plan.shared_with.push(projection.consumer.clone());
         }
     }
+    let emptied = projections.iter().flat_map(|it| &it.emptied_tables);
     let dependent: Option<(String, String)> = sqlx::query_as(DEPENDENT_TABLE)
-        .bind(&plan.tables)
+        .bind(Vec::from_iter(emptied))
         .fetch_optional(&operator.db)
         .await?;
     if let Some((table, key)) = dependent {
@@ -124,10 +127,10 @@ async fn sharing_tables(
             ));
         }
         found.push(projection);
-        let is_emptied = |table| found.iter().any(|it| it.projection_tables.contains(table));
+        let is_emptied = |table| found.iter().any(|it| it.emptied_tables.contains(table));
         next = others
             .iter()
-            .find(|other| other.projection_tables.iter().any(is_emptied))
+            .find(|other| other.emptied_tables.iter().any(is_emptied))
             .map(|other| other.consumer.clone());
     }
     Ok(found)
@@ -209,7 +212,11 @@ const IS_MISSING: &str = "SELECT EXISTS (SELECT FROM data_loss_incidents WHERE k
 /// `to_regclass` gives `totals` and `public.totals` the same name.
 const PROJECTIONS: &str = "
     SELECT consumer, stream, filter, is_ordered, has_external_calls,
-           ARRAY(SELECT coalesce(to_regclass(name)::text, name) FROM unnest(projection_tables) name) AS projection_tables
+           ARRAY(SELECT coalesce(to_regclass(name)::text, name) FROM unnest(projection_tables) name) AS projection_tables,
+           ARRAY(WITH RECURSIVE emptied (id) AS (
+                     SELECT to_regclass(name) FROM unnest(projection_tables) name
+                     UNION SELECT inhrelid::regclass FROM pg_inherits JOIN emptied ON inhparent = id
+                 ) SELECT id::text FROM emptied WHERE id IS NOT NULL) AS emptied_tables
     FROM inbox_subscriptions
     ORDER BY consumer";
 
@@ -257,15 +264,17 @@ async fn reset(operator: &Operator, tables: &[String], refills: &[Refill<'_>]) -
     sqlx::raw_sql("SET LOCAL row_security = off")
         .execute(&mut *tx)
         .await?;
-    for table in tables {
+    let mut deletions = Vec::new();
+    for (index, table) in tables.iter().enumerate() {
         let quoted: String = sqlx::query_scalar("SELECT $1::regclass::text")
             .bind(table)
             .fetch_one(&mut *tx)
             .await?;
-        sqlx::query(AssertSqlSafe(format!("DELETE FROM {quoted}")))
-            .execute(&mut *tx)
-            .await?;
+        deletions.push(format!("deletion_{index} AS (DELETE FROM {quoted})"));
     }
+    // In one statement, the foreign keys between these tables are checked only when all are empty.
+    let sql = format!("WITH {} SELECT", deletions.join(", "));
+    sqlx::query(AssertSqlSafe(sql)).execute(&mut *tx).await?;
     for refill in refills {
         rewind_inbox(&mut tx, refill).await?;
         let details = json!({"subscription": refill.subscription, "tables": tables});

@@ -91,7 +91,7 @@ impl Limit {
 }
 
 pub fn parse_id(text: &str) -> Result<Uuid, &'static str> {
-    text.parse().map_err(|_| "not a UUID")
+    text.trim().parse().map_err(|_| "not a UUID")
 }
 
 fn parse_time(text: &str) -> Result<TimeBound, String> {

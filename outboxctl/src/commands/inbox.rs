@@ -183,21 +183,22 @@ async fn resolve(
         ));
         output.excerpt(&result.waiting, brief);
     }
-    for (aggregate, first, last) in result.skipped {
-        output.warning(format!(
-            "sequences {first} to {last} of {aggregate} never arrived and are skipped"
-        ));
-    }
+    output.excerpt(&result.skipped, |output, skipped| {
+        for (aggregate, first, last) in skipped {
+            output.warning(format!(
+                "sequences {first} to {last} of {aggregate} never arrived and are skipped"
+            ));
+        }
+    });
     if resolution == Resolution::Discard && args.confirm.dry_run() == DryRun::Yes {
         output.warning("Nothing undoes a discard, not even a replay.");
     }
-    for (event, reason) in result.refused {
-        output.problem(format!(
-            "{} in {}: {reason}",
-            event.event_id.unwrap_or(event.id),
-            event.consumer
-        ));
-    }
+    output.excerpt(&result.refused, |output, refused| {
+        for (event, reason) in refused {
+            let id = event.event_id.unwrap_or(event.id);
+            output.problem(format!("{id} in {}: {reason}", event.consumer));
+        }
+    });
     for id in result.unknown {
         output.problem(format!("no {} has the id {id}", noun(inbox_table)));
     }

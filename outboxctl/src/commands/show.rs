@@ -107,6 +107,7 @@ impl ShowArgs {
 fn repair_command(wait: &Wait) -> Option<String> {
     match wait.remedy.as_ref()? {
         Remedy::Requeue(id) => Some(format!("outboxctl requeue {id}")),
+        Remedy::Replay(id) => Some(format!("outboxctl replay {id}")),
         Remedy::Retry {
             table,
             id,

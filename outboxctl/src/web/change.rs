@@ -117,8 +117,14 @@ async fn preview(State(ui): State<Ui>, Query(change): Query<Change>) -> Response
                 ),
             };
             let reason = escape(&error_chain(&error));
-            let content =
-                html! { h1 { (heading) } p.error { (reason) } p { "Nothing was changed." } };
+            let content = html! {
+                h1 { (heading) }
+                p.error { (reason) }
+                p { "Nothing was changed." }
+                @if status == StatusCode::BAD_GATEWAY {
+                    p { "If the repair is too large to preview here, run it with outboxctl, which waits longer." }
+                }
+            };
             respond(&ui, status, &content)
         }
     }

@@ -58,7 +58,7 @@ impl Filter {
     }
 
     pub async fn resolve(&self, operator: &Operator) -> Result<InboxFilter, OperatorError> {
-        let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+        let given = |text: &str| Some(text.trim().to_owned()).filter(|text| !text.is_empty());
         let invalid = |name, value| OperatorError::Refused(format!("invalid {name}: {value:?}"));
         given(&self.state)
             .map(|state| state.parse::<State>().map_err(|_| invalid("state", state)))
@@ -78,7 +78,8 @@ impl Filter {
         let selection = Selection {
             ids: id.map(|id| vec![id]),
             aggregate: match given(&self.aggregate) {
-                Some(typed) => Some(admin::full_name(&[operator], &typed).await?),
+                // A stored key may begin or end with white space.
+                Some(_) => Some(admin::full_name(&[operator], &self.aggregate).await?),
                 None => None,
             },
             event_type: given(&self.r#type),

@@ -81,6 +81,9 @@ fn wait_row(ui: &Ui, wait: &Wait) -> [Markup; 4] {
         Some(Remedy::Requeue(id)) => {
             repair_button(ui, Repair::Requeue, &Filter::of(&wait.service, id))
         }
+        Some(Remedy::Replay(id)) => {
+            repair_button(ui, Repair::Replay, &Filter::of(&wait.service, id))
+        }
         Some(Remedy::Retry { table, id, .. }) => {
             html! { a href={ "/" (table) "/" (id) } { "Inspect and retry" } }
         }

@@ -93,6 +93,20 @@ async fn a_discard_stops_at_an_event_that_a_consumer_is_handling() {
     await_count(&outbox.db, "SELECT count(*) FROM parked_events", 0).await;
 }
 
+#[tokio::test]
+async fn a_discard_prints_only_the_first_hundred_refusals() {
+    let (outbox, ctl) = ledger().await;
+    insert_parked(&outbox.db, "0001", 1, 151).await;
+    let claim = "UPDATE parked_events SET reason = 'retry', lease_id = gen_random_uuid(), next_attempt_at = now() + interval '1 hour'
+                 WHERE aggregate_sequence = 1";
+    run(&outbox.db, claim).await;
+
+    let output = ctl.run(&["parked", "discard", "--all"]).await;
+    assert_eq!(output.code, 1);
+    assert_eq!(output.out.matches(" in ledger: ").count(), 100);
+    assert!(output.out.contains("and 51 more"), "{output:?}");
+}
+
 #[cfg(target_os = "linux")]
 #[tokio::test]
 #[ignore = "long drill"]

@@ -33,14 +33,21 @@ async fn a_key_is_found_in_upper_case_and_by_the_digits_that_the_web_ui_shows() 
     add_unfinished_work(&ctl, key).await;
     let upper = key.to_string().to_uppercase();
 
-    for name in [&upper, &format!("thing/{upper}"), "…deadbeef", "deadbeef"] {
+    let pasted = format!(" {key}\r");
+    for name in [
+        &upper,
+        &format!("thing/{upper}"),
+        &pasted,
+        "…deadbeef",
+        "deadbeef",
+    ] {
         for list in ["list", "parked list", "dead-letters list", "timeouts list"] {
             let mut arguments = Vec::from_iter(list.split(' '));
             arguments.extend(["--aggregate", name]);
             assert_eq!(listed(&ctl, &arguments).await, 1, "{arguments:?}");
         }
     }
-    for name in [&upper, "…deadbeef", &event.to_string()[28..]] {
+    for name in [&upper, &pasted, "…deadbeef", &event.to_string()[28..]] {
         let shown = &ctl.json(&["show", name]).await["databases"][0];
         assert_eq!(shown["outbox"][0]["event_id"], json!(event), "{name}");
     }
@@ -64,6 +71,7 @@ async fn a_name_that_exists_as_typed_finds_only_its_own_aggregate() {
         ("a", &upper),
         ("a", "deadbeef"),
         ("a", "b/c"),
+        ("a", "z "),
         ("x/y", "z"),
     ];
     for (kind, key) in aggregates {
@@ -98,6 +106,19 @@ async fn erase_takes_a_key_in_upper_case_and_fails_for_an_unknown_one() {
         let erased = ctl.json(&["erase", "thing", &upper, "--yes"]).await;
         assert_eq!(erased["result"]["outbox_events"], events);
     }
+}
+
+#[tokio::test]
+async fn erase_refuses_the_aggregate_of_another_producer() {
+    let (outbox, producer) = published_outbox(0).await;
+    let key = Uuid::now_v7();
+    outbox.append(key, 1).await;
+    let (_other_outbox, other) = published_outbox(0).await;
+    run(&other.db, "UPDATE outbox_source SET source = '/others'").await;
+
+    let mixed_up = other.with_peer(&producer.url());
+    let reason = "events come from /things, so DATABASE_URL must name";
+    mixed_up.await_erase_refusal("thing", key, reason).await;
 }
 
 #[tokio::test]

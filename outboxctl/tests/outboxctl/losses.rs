@@ -332,10 +332,14 @@ async fn erase_refuses_until_an_event_that_the_stream_has_lost_is_in_the_inbox()
         let missing = "the inbox of ledger lacks ThingHappened, sequence 2";
         producer.await_erase_refusal("thing", key, missing).await;
         assert_eq!(fixture.outbox.count("true").await, 2);
+        let show = async || producer.run(&["show", &key.to_string()]).await.out;
+        let replay = format!("outboxctl replay {lost}");
+        assert!(show().await.contains(&replay), "{}", show().await);
 
         producer.json(&["replay", &lost, "--yes"]).await;
         fixture.consume().await;
         fixture.consume().await;
+        assert!(!show().await.contains(&replay), "{}", show().await);
         // The inbox knows the events even after retention has deleted their ids.
         run(&fixture.inbox, "DELETE FROM processed_events").await;
         for events in [2, 0] {

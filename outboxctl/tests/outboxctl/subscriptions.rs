@@ -362,6 +362,24 @@ async fn a_rebuild_refuses_a_deletion_that_cascades_to_another_table() {
 }
 
 #[tokio::test]
+async fn a_rebuild_follows_partitions_and_empties_a_parent_together_with_its_children() {
+    let (outbox, ctl, _) = two_subscriptions().await;
+    let tables = "
+        CREATE TABLE totals (id int PRIMARY KEY) PARTITION BY LIST (id);
+        CREATE TABLE totals_1 PARTITION OF totals FOR VALUES IN (1);
+        CREATE TABLE lines (total int REFERENCES totals ON DELETE RESTRICT);
+        INSERT INTO totals VALUES (1);
+        INSERT INTO lines VALUES (1);
+        UPDATE inbox_subscriptions SET projection_tables = '{totals}' WHERE consumer = 'ledger';
+        UPDATE inbox_subscriptions SET projection_tables = '{lines, totals_1}' WHERE consumer = 'email'";
+    run(&outbox.db, tables).await;
+
+    let applied = ctl.json(&["rebuild", "ledger", "--yes"]).await;
+    assert_eq!(applied["result"]["shared_with"], json!(["email"]));
+    await_rows(&outbox.db, "TABLE totals UNION TABLE lines", &[]).await;
+}
+
+#[tokio::test]
 async fn a_retry_shows_its_progress() {
     let (_outbox, ctl, _) = two_subscriptions().await;
 
