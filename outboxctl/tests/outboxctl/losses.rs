@@ -433,6 +433,30 @@ async fn a_rebuild_is_no_loss() {
 }
 
 #[tokio::test]
+async fn a_rebuild_that_no_release_carries_out_hides_no_loss() {
+    let fixture = Fixture::under_way().await;
+    // A deploy has removed `projecting_to` during a rebuild, and the old release still runs.
+    let deploy = "
+        INSERT INTO inbox_rebuilds (consumer, next_sequence) VALUES ('ledger', 1);
+        INSERT INTO inbox_subscriptions (consumer, stream, filter, projection_tables)
+        SELECT consumer, stream, filter, '{lines}' FROM inbox_subscriptions";
+    run(&fixture.inbox, deploy).await;
+    fixture.publish(1).await;
+    fixture.take(1).await;
+    fixture
+        .assert_no_loss(json!({"processed": 1, "rebuilding": 1}))
+        .await;
+
+    let expire_old_release = "DELETE FROM inbox_subscriptions WHERE projection_tables <> '{}'";
+    run(&fixture.inbox, expire_old_release).await;
+
+    let command = fixture.assert_loss(1).await;
+    fixture.repair(&command).await;
+    fixture.consume().await;
+    fixture.assert_no_loss(json!({"processed": 2})).await;
+}
+
+#[tokio::test]
 async fn messages_that_the_reconciler_will_deliver_again_after_a_restore_are_no_loss() {
     let fixture = Fixture::under_way().await;
     let postgres = Postgres::shared().await.unwrap();

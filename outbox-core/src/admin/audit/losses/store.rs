@@ -274,6 +274,9 @@ ORDER BY event_id"#;
 /// $1 is the subscription, and $2 the events' source. One statement reads all tables, because an
 /// event moves between them. The subqueries are no `EXISTS`, which PostgreSQL may answer by reading
 /// a whole table into a hash, and `IS TRUE` keeps it from an index that has only the subscription.
+///
+/// Only a release that declares the projection carries a rebuild out. Without such a release, the
+/// row in `inbox_rebuilds` stays for ever, and must not explain every missing event.
 const FATES: &str = "
 SELECT CASE
     WHEN (SELECT true FROM processed_events WHERE event_id = event.id AND consumer = $1) THEN 'processed'
@@ -281,7 +284,8 @@ SELECT CASE
     WHEN (SELECT true FROM dead_letters WHERE event_id = event.id AND consumer = $1) THEN 'dead_letter'
     WHEN (SELECT last_sequence >= event.sequence FROM inbox_sequences
           WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, $2, event.type, event.key)) THEN 'passed'
-    WHEN (SELECT true FROM inbox_rebuilds WHERE consumer = $1) THEN 'rebuilding'
+    WHEN (SELECT true FROM inbox_rebuilds JOIN inbox_subscriptions USING (consumer)
+          WHERE consumer = $1 AND projection_tables <> '{}' LIMIT 1) THEN 'rebuilding'
 END
 FROM unnest($3::uuid[], $4::text[], $5::text[], $6::bigint[]) WITH ORDINALITY AS event (id, type, key, sequence, index)
 ORDER BY index";
