@@ -211,6 +211,8 @@ async fn run_without_transaction(
         sleep(RETRY_DELAY).await;
     }
 
+    refuse_invalid_index(connection, migration).await?;
+
     // The build of an index also waits for a long `pg_dump` of any table, so it can be silent for
     // minutes.
     tracing::info!(
@@ -233,6 +235,36 @@ async fn run_without_transaction(
         name(migration)
     )))
 }
+
+/// Fails if `migration` would skip an invalid index because of `IF NOT EXISTS`. A failed build leaves
+/// such an index behind, so the next run would report success, and the table might accept duplicates.
+async fn refuse_invalid_index(
+    connection: &mut PgConnection,
+    migration: &Migration,
+) -> Result<(), SetupError> {
+    let invalid: Option<String> = sqlx::query_scalar(SKIPPED_INVALID_INDEX)
+        .bind(migration.sql.as_str())
+        .fetch_optional(connection)
+        .await?;
+    match invalid {
+        None => Ok(()),
+        Some(index) => Err(SetupError::Unsupported(format!(
+            "the migration {} would skip the invalid index {index}, so remove the cause of its failed build, run \
+             DROP INDEX CONCURRENTLY {index}, and migrate again",
+            name(migration)
+        ))),
+    }
+}
+
+/// $1 is the text of the migration. Any other invalid index is none of its business, and a migration
+/// that drops or rebuilds one must be able to run.
+const SKIPPED_INVALID_INDEX: &str = r#"
+    SELECT indexrelid::regclass::text
+    FROM regexp_match(regexp_replace($1, '--[^\n]*', '', 'g'),
+                      'CONCURRENTLY\s+IF\s+NOT\s+EXISTS\s+(?:"([^"]+)"|(\S+))', 'i') AS spelling
+    JOIN pg_class ON relname = coalesce(spelling[1], lower(spelling[2]))::name
+    JOIN pg_index ON indexrelid = pg_class.oid
+    WHERE NOT indisvalid"#;
 
 /// Takes the lock for migrations without a transaction, until the connection closes. Returns false
 /// if another process has that lock.

@@ -182,6 +182,46 @@ async fn three_processes_build_a_valid_index_beside_a_long_transaction() {
 }
 
 #[tokio::test]
+async fn if_not_exists_does_not_accept_an_invalid_index() {
+    let db = database(Postgres::shared().await.unwrap()).await;
+    let duplicates = "CREATE TABLE orders (id int); INSERT INTO orders VALUES (1), (1)";
+    run(&db, duplicates).await;
+    let migrator = migrator(BUILD_INDEX);
+    run_migrations(&db, &migrator).await.unwrap_err();
+    run(&db, "DELETE FROM orders").await;
+    await_rows(&db, INDEX_IS_VALID, &["f"]).await;
+
+    let error = run_migrations(&db, &migrator).await.unwrap_err();
+
+    assert!(matches!(error, SetupError::Unsupported(_)), "{error:?}");
+    let advice = "DROP INDEX CONCURRENTLY orders_id";
+    assert!(error.to_string().contains(advice), "{error}");
+    await_rows(&db, "SELECT version FROM _sqlx_migrations", &[]).await;
+
+    run(&db, advice).await;
+    run_migrations(&db, &migrator).await.unwrap();
+    await_rows(&db, INDEX_IS_VALID, &["t"]).await;
+}
+
+#[tokio::test]
+async fn an_invalid_index_stops_no_other_migration() {
+    for sql in [
+        "-- no-transaction
+         CREATE INDEX CONCURRENTLY IF NOT EXISTS orders_id_2 ON orders (id)",
+        "-- no-transaction
+         -- Undoes CREATE UNIQUE INDEX CONCURRENTLY IF NOT EXISTS orders_id ON orders (id)
+         DROP INDEX CONCURRENTLY IF EXISTS orders_id",
+    ] {
+        let db = database(Postgres::shared().await.unwrap()).await;
+        let duplicates = "CREATE TABLE orders (id int); INSERT INTO orders VALUES (1), (1)";
+        run(&db, duplicates).await;
+        db.execute(BUILD_INDEX).await.unwrap_err();
+
+        run_migrations(&db, &migrator(sql)).await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn a_migration_without_a_transaction_is_not_repeated_after_a_deadlock() {
     let db = database(Postgres::shared().await.unwrap()).await;
     run(&db, "CREATE SEQUENCE runs").await;
