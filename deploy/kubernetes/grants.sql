@@ -2,6 +2,9 @@
 -- runs this after each migration. An administrator creates the roles and the database once,
 -- as docs/postgres.md shows.
 
+-- Otherwise psql would exit with 0 although the transaction has been rolled back.
+\set ON_ERROR_STOP on
+
 SELECT current_database() AS database, current_database() || '_run' AS run, current_database() || '_relay' AS relay,
        current_database() || '_operate' AS operate, current_schema() AS schema \gset
 
