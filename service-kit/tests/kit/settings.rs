@@ -197,11 +197,17 @@ async fn a_line_end_after_a_setting_that_is_no_text_is_refused_by_name() {
 
 #[tokio::test]
 async fn secrets_and_other_texts_work_with_white_space_around_them() {
-    let login = r#"authorization { user: "shop", password: "two words" }"#;
+    // Without a login, a client can only ask whether JetStream is up, which the harness needs.
+    let logins = r#"
+        no_auth_user: anybody
+        authorization {
+            users: [
+                {user: shop, password: "two words"}
+                {user: anybody, permissions: {publish: "$JS.API.INFO"}}
+            ]
+        }"#;
+    let nats = Nats::single(logins).await.unwrap();
     let folder = private_folder("secrets").unwrap();
-    let config = folder.path().join("nats.conf");
-    std::fs::write(&config, login).unwrap();
-    let nats = Nats::start_secured(&config).await.unwrap();
     let user = folder.path().join("user");
     std::fs::write(&user, "shop \r\n").unwrap();
     let database = new_database("kit").await.unwrap();
