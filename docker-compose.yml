@@ -122,7 +122,7 @@ services:
       DATABASE_URL: postgres://order_service:order-secret@postgres/orders
       REPLICATION_URL: postgres://order_service_reader:reader-secret@postgres/orders # for RELAY=cdc
       NATS_URL: nats://order-service:order-secret@nats
-      GROUP_COMMIT: ${GROUP_COMMIT:-off}
+      GROUP_COMMIT: ${GROUP_COMMIT:-on}
     ports:
       - 127.0.0.1:${ORDER_PORT:-8080}:8080
       - 127.0.0.1:${ORDER_ADMIN_PORT:-9080}:9080

@@ -12,9 +12,7 @@ use outbox_core::telemetry::error_chain;
 use outbox_core::{EventContext, Outbox, with_db_timeout};
 use service_kit::config::ServiceConfig;
 use service_kit::http::Caller;
-use service_kit::{ConnectionSettings, StartError};
-use sqlx::Connection;
-use sqlx::postgres::PgPoolOptions;
+use service_kit::{Database, StartError};
 use uuid::Uuid;
 
 use crate::commands::{OrderError, cancel_order};
@@ -32,10 +30,7 @@ pub struct Options {
 
 /// Prints the outcome in one line, and returns the exit code.
 pub async fn run(config: &ServiceConfig, options: &Options) -> Result<ExitCode, StartError> {
-    // These two lines use internals of service-kit, which any release may change. They read
-    // DATABASE_URL exactly as the service does, even if the URL is in a file.
-    let database_url = &config.database.database_url;
-    let database = ConnectionSettings::new("DATABASE_URL", database_url, SERVICE)?;
+    let database = Database::new(config, SERVICE)?;
 
     // The exit code tells the outcome even if the line cannot be written, as to a closed pipe.
     let id = options.order_id;
@@ -52,10 +47,8 @@ pub async fn run(config: &ServiceConfig, options: &Options) -> Result<ExitCode, 
 }
 
 /// Returns the rest of a sentence that begins with "order 42".
-async fn cancel(database: ConnectionSettings, options: &Options) -> Result<String, OrderError> {
-    // A single connection fails at once and says why, whereas a pool would only time out.
-    database.connect().await?.close().await?;
-    let outbox = Outbox::new(database.pool(PgPoolOptions::new()));
+async fn cancel(database: Database, options: &Options) -> Result<String, OrderError> {
+    let outbox = Outbox::new(database.connect().await?);
     // The correlation id shows in the order's events that the customer has not asked for this.
     let context = EventContext::new(format!("operator-cancel-{}", options.order_id));
 

@@ -11,31 +11,32 @@ use service_kit::http::Caller;
 use uuid::Uuid;
 
 use crate::events::Money;
-use crate::order::{CancelError, NewOrder, Order};
-use crate::{idempotency, store};
+use crate::order::{CancelError, NewOrder, Order, Request};
+use crate::store;
 
-/// Stores a new order and its event `OrderCreated`, which commit together or not at all.
+/// Stores new orders and their events `OrderCreated`, which commit together or not at all. Returns
+/// the order of each request, or `None` if an earlier request has used its idempotency key.
 ///
-/// If an earlier request has used the same idempotency key, nothing is stored, and the result is
-/// the order of that earlier request.
+/// `requests` has one request, or several that have arrived at the same time. If this function fails
+/// for several, [`GroupCommit`](outbox_core::GroupCommit) calls it again for each request alone. So to
+/// refuse one order, just return an error.
 ///
 /// # Errors
-/// `KeyMismatch` if the earlier request with this key asked for a different order. `Transaction`
-/// if the order cannot be stored.
-pub async fn place_order(outbox: &Outbox, request: &Request) -> Result<Placed, OrderError> {
-    let key = &request.key;
-    let mut tx = outbox.begin_new(&request.context).await?;
-    if let Some(earlier) = idempotency::claim(&mut tx, key, request.id, &request.order).await? {
-        return if earlier.matches {
-            Ok(Placed::Replayed(earlier.order))
-        } else {
-            Err(OrderError::KeyMismatch)
-        };
+/// `Transaction` if the orders cannot be stored.
+pub async fn place_orders(
+    outbox: &Outbox,
+    requests: &[Request],
+) -> Result<Vec<Option<Order>>, OrderError> {
+    let mut tx = outbox.begin_new(&EventContext::new("new-orders")).await?;
+    let orders = store::insert(&mut tx, requests).await?;
+    // Add a rule: to refuse an order, check it here and return an error.
+    for (request, order) in requests.iter().zip(&orders) {
+        let Some(order) = order else { continue }; // a repeated request
+        tx.with_context(&request.context);
+        tx.append(order.id, order.version, &request.to_event())?;
     }
-    let order = store::insert(&mut tx, request.id, &request.order).await?;
-    tx.append(order.id, order.version, &order.created(&request.order, key))?;
     tx.commit().await?;
-    Ok(Placed::New(order))
+    Ok(orders)
 }
 
 /// Cancels the order and appends `OrderCancelled`. An order that is already cancelled or refunded
@@ -67,25 +68,6 @@ pub async fn cancel_order(
     Ok(order)
 }
 
-/// A client's request to place an order.
-#[derive(Debug, Clone)]
-pub struct Request {
-    /// The id that the order gets, unless the request turns out to be a repeat.
-    pub id: Uuid,
-    pub order: NewOrder,
-    /// The client's `Idempotency-Key`, prefixed with the caller's id if authentication is on.
-    pub key: String,
-    /// The request's correlation id and trace context, which the event carries to other services.
-    pub context: EventContext,
-}
-
-#[derive(Debug)]
-pub enum Placed {
-    New(Order),
-    /// An earlier request with the same key placed the order.
-    Replayed(Order),
-}
-
 #[derive(Debug, thiserror::Error)]
 pub enum OrderError {
     #[error("there is no such order")]
@@ -94,6 +76,8 @@ pub enum OrderError {
     CannotCancel(#[from] CancelError),
     #[error("the Idempotency-Key was used for another request")]
     KeyMismatch,
+    #[error("the Idempotency-Key has expired just now; a retry places a new order")]
+    KeyExpired,
     #[error(transparent)]
     Transaction(#[from] outbox_core::Error),
 }
@@ -106,24 +90,26 @@ impl From<sqlx::Error> for OrderError {
 
 /// The readiness probe, which tells whether this instance can take orders.
 ///
-/// A database that answers `SELECT 1` may still refuse writes or lack a table. So the probe runs
-/// the statements with which both commands write, and then rolls back.
+/// A database that answers `SELECT 1` may still refuse writes or lack a table. So the probe makes the
+/// writes of both commands, and then rolls back. It leaves out the rules that refuse an order, because
+/// an instance must stay ready while, for example, the shop is sold out.
 pub async fn probe(outbox: Outbox) -> Result<(), BoxError> {
-    let id = Uuid::now_v7();
-    let key = id.to_string();
     let total = Money {
         amount: 1,
         currency: "EUR".to_owned(),
     };
-    let new = NewOrder {
+    let order = NewOrder {
         customer_id: Uuid::nil(),
         total,
         payment_method: None,
     };
-    let mut tx = outbox.begin_new(&EventContext::new("probe")).await?;
-    idempotency::claim(&mut tx, &key, id, &new).await?;
-    let order = store::insert(&mut tx, id, &new).await?;
-    tx.append(order.id, order.version, &order.created(&new, &key))?;
+    let key = Uuid::now_v7().to_string();
+    let request = Request::new(order, key, EventContext::new("probe"));
+    let created = request.to_event();
+    let mut tx = outbox.begin_new(&request.context).await?;
+    let order = store::insert(&mut tx, &[request]).await?.pop().flatten();
+    let order = order.ok_or("the order was not stored")?;
+    tx.append(order.id, order.version, &created)?;
     store::update(&mut tx, &order).await?;
     Ok(tx.dry_run().await?)
 }

@@ -114,13 +114,12 @@ impl Handler<PaymentRefunded> for PaymentEventHandler {
 }
 
 /// Reads and locks the order that an event is about.
+///
+/// # Errors
+/// `Reject` if there is no such order, which makes the event a *dead letter* that is kept for an
+/// operator. A payment follows from `OrderCreated`, which commits together with the order, so waiting
+/// would not make the order appear.
 pub async fn lock(tx: &mut Transaction, id: Uuid) -> Result<Order, HandlerError> {
-    store::lock(tx, id).await?.ok_or_else(|| not_found(id))
-}
-
-/// The error for a payment of an unknown order. A payment follows from `OrderCreated`, which
-/// commits together with the order, so waiting would not make the order appear. `Reject` therefore
-/// makes the event a *dead letter*, which is kept for an operator.
-pub fn not_found(id: Uuid) -> HandlerError {
-    HandlerError::Reject(format!("there is no order {id}"))
+    let order = store::lock(tx, id).await?;
+    order.ok_or_else(|| HandlerError::Reject(format!("there is no order {id}")))
 }

@@ -4,12 +4,14 @@
 //! routes that write use `run_detached`, so that a transaction runs to its end even if the client
 //! hangs up. The doc comments of the routes become the text of the OpenAPI document.
 
+use std::sync::Arc;
+
 use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Extension, FromRequestParts, Path, Query, State};
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use outbox_core::{EventContext, crash_point};
+use outbox_core::{EventContext, GroupCommit, crash_point};
 use serde::{Deserialize, Serialize};
 use service_kit::AppState;
 use service_kit::http::{
@@ -21,9 +23,10 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 use uuid::Uuid;
 
-use crate::commands::{OrderError, Placed, Request, cancel_order, place_order};
+use crate::commands::{OrderError, cancel_order};
+use crate::idempotency;
 use crate::new_order::OrderBody;
-use crate::order::{NewOrder, Order, Status};
+use crate::order::{NewOrder, Order, Request, Status};
 use crate::store::{self, Cursor, Filter};
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -36,9 +39,14 @@ const MAX_LIMIT: i64 = 100;
 #[openapi(info(description = "Place, read, list and cancel orders."))]
 struct Api;
 
-pub fn routes(state: &AppState) -> OpenApiRouter {
+/// Passes each request to `commands::place_orders`, together with those that arrive at the same time.
+pub type NewOrders = GroupCommit<Request, Option<Order>, OrderError>;
+
+pub fn routes(state: &AppState, new_orders: NewOrders) -> OpenApiRouter {
     OpenApiRouter::with_openapi(Api::openapi())
-        .routes(routes!(place, list))
+        .routes(routes!(place))
+        .with_state((state.clone(), Arc::new(new_orders)))
+        .routes(routes!(list))
         .routes(routes!(show))
         .routes(routes!(cancel))
         .with_state(state.clone())
@@ -69,26 +77,14 @@ pub fn routes(state: &AppState) -> OpenApiRouter {
     )), (status = FORBIDDEN, description = "The customer is not the caller.")),
 )]
 async fn place(
-    State(AppState { outbox, tasks, .. }): State<AppState>,
+    State((AppState { outbox, tasks, .. }, new_orders)): State<(AppState, Arc<NewOrders>)>,
     Extension(context): Extension<EventContext>,
     caller: Caller,
     _: NoParameters,
     headers: HeaderMap,
     JsonBody(body): JsonBody<OrderBody>,
 ) -> Result<Response, Problem> {
-    let request = to_request(body, &headers, caller, context)?;
-    let placed = run_detached(&tasks, async move { place_order(&outbox, &request).await }).await?;
-    Ok(to_response(placed))
-}
-
-/// Checks that the caller may place this order, and gives the order its id.
-pub fn to_request(
-    body: OrderBody,
-    headers: &HeaderMap,
-    caller: Caller,
-    context: EventContext,
-) -> Result<Request, Problem> {
-    let key = idempotency_key(headers, &caller)?;
+    let key = idempotency_key(&headers, &caller)?;
     let order = NewOrder::from(body);
     if let Some(id) = caller.id.filter(|id| *id != order.customer_id) {
         return Err(Problem::new(
@@ -96,22 +92,16 @@ pub fn to_request(
             format!("customer_id must be {id}"),
         ));
     }
-    Ok(Request {
-        id: Uuid::now_v7(),
-        order,
-        key,
-        context,
-    })
-}
-
-pub fn to_response(placed: Placed) -> Response {
-    crash_point!("order.after_commit");
-    match placed {
-        Placed::New(order) => created(order),
-        Placed::Replayed(order) => {
-            ([(IDEMPOTENCY_REPLAYED, "true")], created(order)).into_response()
+    let request = Request::new(order, key, context);
+    let place = async move {
+        if let Some(order) = new_orders.submit(request.clone()).await? {
+            crash_point!("order.after_commit");
+            return Ok::<_, OrderError>(created(order));
         }
-    }
+        let earlier = idempotency::replay(&outbox, &request).await?;
+        Ok(([(IDEMPOTENCY_REPLAYED, "true")], created(earlier)).into_response())
+    };
+    run_detached(&tasks, place).await
 }
 
 fn created(order: Order) -> Response {
@@ -265,6 +255,7 @@ impl From<OrderError> for Problem {
             OrderError::KeyMismatch => {
                 Self::new(StatusCode::UNPROCESSABLE_ENTITY, error.to_string())
             }
+            OrderError::KeyExpired => Self::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
             OrderError::Transaction(error) => error.into(),
         }
     }

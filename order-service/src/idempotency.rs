@@ -3,18 +3,18 @@
 //! A client that gets no response cannot know whether its order was placed, and a plain retry could
 //! place a second order. So the client sends a key of its own choice in the header
 //! `Idempotency-Key`, and repeats that key in each retry. The key commits in the same transaction
-//! as the order, so a retry finds either both or neither. The order's first event carries the key
-//! too, so if the database loses both, `repair` brings both back.
+//! as the order, in `store::insert`, so a retry finds either both or neither. The order's first event
+//! carries the key too, so if the database loses both, `repair` brings both back.
 
 use std::time::Duration;
 
+use outbox_core::Outbox;
 use outbox_core::config::Table;
 use sqlx::PgConnection;
 use sqlx::types::Json;
-use time::OffsetDateTime;
-use uuid::Uuid;
 
-use crate::order::{NewOrder, Order};
+use crate::commands::OrderError;
+use crate::order::{Order, Request};
 use crate::store;
 
 /// What an earlier request with the same key has done.
@@ -25,42 +25,43 @@ pub(crate) struct PreviousUse {
     pub matches: bool,
 }
 
-/// Reserves `key` for the new order `id`. Returns `None` if the key was free, and the caller must
-/// then insert the order in the same transaction. Otherwise returns the key's earlier use.
+/// Returns the order that an earlier request has placed under the key of `request`.
 ///
-/// If two requests with the same key arrive at once, the second `INSERT` waits until the first
-/// transaction ends, so only one of the requests places an order.
-pub(crate) async fn claim(
-    tx: &mut PgConnection,
-    key: &str,
-    id: Uuid,
-    new: &NewOrder,
-) -> sqlx::Result<Option<PreviousUse>> {
-    // The `DO UPDATE` changes no value. The clause is there because `DO NOTHING` would return no
-    // row for a key that exists.
-    //
+/// # Errors
+/// `KeyMismatch` if the earlier request asked for a different order. `KeyExpired` if retention has
+/// deleted the key since `request` found it taken.
+pub(crate) async fn replay(outbox: &Outbox, request: &Request) -> Result<Order, OrderError> {
+    // The transaction only reads, but it counts towards the connections that requests may use. On the
+    // pool itself, a flood of repeats could take the connections of the consumer.
+    let mut tx = outbox.begin_new(&request.context).await?;
+    match find(&mut tx, request).await? {
+        Some(earlier) if earlier.matches => Ok(earlier.order),
+        Some(_) => Err(OrderError::KeyMismatch),
+        None => Err(OrderError::KeyExpired),
+    }
+}
+
+/// Returns what has been done under the key of `request`.
+async fn find(tx: &mut PgConnection, request: &Request) -> sqlx::Result<Option<PreviousUse>> {
     // The comparison treats a null field like a missing field, because the first request may have
     // been stored by another release, which does not know that field.
     let stored = sqlx::query!(
         r#"
-        INSERT INTO idempotency_keys AS stored (key, order_id, request) VALUES ($1, $2, $3)
-        ON CONFLICT (key) DO UPDATE SET request = stored.request
-        RETURNING order_id, jsonb_strip_nulls(request) = jsonb_strip_nulls($3) AS "matches!"
+        SELECT order_id, jsonb_strip_nulls(request) = jsonb_strip_nulls($2) AS "matches!"
+        FROM idempotency_keys
+        WHERE key = $1
         "#,
-        key,
-        id,
-        Json(new) as _,
+        request.key,
+        Json(&request.order) as _,
     )
-    .fetch_one(&mut *tx)
+    .fetch_optional(&mut *tx)
     .await?;
-    if stored.order_id == id {
+    let Some(stored) = stored else {
         return Ok(None);
-    }
-    let order = store::find(tx, stored.order_id)
-        .await?
-        .ok_or(sqlx::Error::RowNotFound)?;
+    };
+    let order = store::find(tx, stored.order_id).await?;
     Ok(Some(PreviousUse {
-        order,
+        order: order.ok_or(sqlx::Error::RowNotFound)?,
         matches: stored.matches,
     }))
 }
@@ -71,23 +72,31 @@ pub(crate) async fn claim(
 /// Of two such orders, the newer one keeps the key, because the client was last told of that order.
 pub(crate) async fn restore(
     tx: &mut PgConnection,
-    key: &str,
-    id: Uuid,
-    new: &NewOrder,
-    created_at: OffsetDateTime,
+    request: &Request,
 ) -> sqlx::Result<Option<PreviousUse>> {
-    let other = claim(tx, key, id, new).await?;
-    if other
-        .as_ref()
-        .is_none_or(|other| other.order.created_at < created_at)
-    {
+    // The `DO UPDATE` changes no value, but it locks a key that exists. Without that lock, two
+    // repairers could both find the same other order, and the third order would stay.
+    sqlx::query!(
+        r#"
+        INSERT INTO idempotency_keys AS stored (key, order_id, request) VALUES ($1, $2, $3)
+        ON CONFLICT (key) DO UPDATE SET request = stored.request
+        "#,
+        request.key,
+        request.id,
+        Json(&request.order) as _,
+    )
+    .execute(&mut *tx)
+    .await?;
+    let other = find(tx, request).await?;
+    let other = other.filter(|other| other.order.id != request.id);
+    if other.as_ref().map(|other| other.order.created_at) < request.placed_at {
         // With its first time, the key expires when it would have expired without the restore.
         sqlx::query!(
             "UPDATE idempotency_keys SET order_id = $2, request = $3, created_at = $4 WHERE key = $1",
-            key,
-            id,
-            Json(new) as _,
-            created_at,
+            request.key,
+            request.id,
+            Json(&request.order) as _,
+            request.placed_at,
         )
         .execute(tx)
         .await?;

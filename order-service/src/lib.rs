@@ -7,13 +7,12 @@
 //!    `store`, and the event types are in `events`.
 //! 3. `handler` changes the order when payment-service reports what became of the payment.
 //!
-//! You can leave `idempotency`, `repair`, `group_commit` and the operator's `cancel` for later.
+//! You can leave `idempotency`, `repair` and the operator's `cancel` for later.
 
 mod cancel;
 mod commands;
 mod config;
 mod events;
-mod group_commit;
 mod handler;
 mod http;
 mod idempotency;
@@ -26,12 +25,11 @@ mod tests;
 
 use std::process::ExitCode;
 
-use outbox_core::{Handler, Handlers, Subscription};
+use outbox_core::{GroupCommit, Handlers, Outbox, Subscription};
 use service_kit::config::Switch;
 use service_kit::{Service, StartError};
 
 use crate::config::{Command, Config};
-use crate::group_commit::BatchedPayments;
 use crate::handler::{PaymentCaptured, PaymentDeclined, PaymentEventHandler, PaymentRefunded};
 use crate::repair::OrderRepairer;
 
@@ -56,17 +54,14 @@ async fn start(service: Service, config: Config) -> Result<ExitCode, StartError>
         return cancel::run(&config.service, options).await;
     }
 
-    let payments = Subscription::new(handler::stream(), SERVICE);
-    let service = match config.group_commit {
-        Switch::Off => service
-            .with_routes(http::routes)
-            .with_consumer(payments, |_| handlers(PaymentEventHandler)),
-        Switch::On => service
-            .with_routes(group_commit::routes)
-            .with_consumer(payments, |_| handlers(BatchedPayments)),
-    };
     let key_retention = config.idempotency_retention;
     service
+        .with_routes(move |state| {
+            http::routes(state, new_orders(state.outbox.clone(), config.group_commit))
+        })
+        .with_consumer(Subscription::new(handler::stream(), SERVICE), |_| {
+            handlers()
+        })
         .with_repairer(OrderRepairer { key_retention })
         .with_timeouts(|_| repair::timeout_handlers())
         .with_retention(idempotency::old_keys(key_retention))
@@ -75,10 +70,22 @@ async fn start(service: Service, config: Config) -> Result<ExitCode, StartError>
         .await
 }
 
+/// Lets the requests that arrive at the same time share one call of `place_orders`, because a commit
+/// costs far more than the rows of one order.
+fn new_orders(outbox: Outbox, group_commit: Switch) -> http::NewOrders {
+    let new_orders = GroupCommit::new(outbox, |outbox, requests| {
+        Box::pin(commands::place_orders(outbox, requests))
+    });
+    match group_commit {
+        Switch::On => new_orders,
+        Switch::Off => new_orders.with_groups_of_one(),
+    }
+}
+
 /// Registers a handler for each type of payment event.
-fn handlers(captured: impl Handler<PaymentCaptured>) -> Handlers {
+fn handlers() -> Handlers {
     Handlers::new()
-        .on::<PaymentCaptured>(captured)
+        .on::<PaymentCaptured>(PaymentEventHandler)
         .on::<PaymentDeclined>(PaymentEventHandler)
         .on::<PaymentRefunded>(PaymentEventHandler)
         .ignoring(&[])

@@ -9,6 +9,7 @@
 //! no longer show you the rules in which a new status needs a decision. docs/change-the-pair.md
 //! lists what else a new status needs.
 
+use outbox_core::EventContext;
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 use utoipa::ToSchema;
@@ -27,6 +28,51 @@ pub struct NewOrder {
     /// `OrderCreated` and is not stored in `orders`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub payment_method: Option<PaymentMethod>,
+}
+
+/// A request to place an order.
+#[derive(Debug, Clone)]
+pub struct Request {
+    /// The id that the order gets, unless the request turns out to be a repeat.
+    pub id: Uuid,
+    pub order: NewOrder,
+    /// The client's `Idempotency-Key`, prefixed with the caller's id if authentication is on. Only
+    /// the repairer stores an order without a key.
+    pub key: Option<String>,
+    /// When the order was first placed, if the repairer brings it back. A new order gets the time of
+    /// the database's clock.
+    pub placed_at: Option<OffsetDateTime>,
+    /// The request's correlation id and trace context, which the event carries to other services.
+    pub context: EventContext,
+}
+
+impl Request {
+    /// Returns a client's request, and chooses the order's id.
+    pub fn new(order: NewOrder, key: String, context: EventContext) -> Self {
+        Self {
+            id: Uuid::now_v7(),
+            order,
+            key: Some(key),
+            placed_at: None,
+            context,
+        }
+    }
+
+    /// Returns the order's first event, which the caller appends with sequence 1.
+    pub fn to_event(&self) -> OrderCreated {
+        let NewOrder {
+            customer_id,
+            total,
+            payment_method,
+        } = self.order.clone();
+        OrderCreated {
+            order_id: self.id,
+            customer_id,
+            total,
+            payment_method,
+            idempotency_key: self.key.clone(),
+        }
+    }
 }
 
 /// `pending` → `paid` | `declined`; `pending` or `paid` → `cancelled`; `cancelled` or `paid` →
@@ -65,37 +111,6 @@ pub struct Order {
 }
 
 impl Order {
-    pub fn new(id: Uuid, new: &NewOrder, created_at: OffsetDateTime) -> Self {
-        let NewOrder {
-            customer_id, total, ..
-        } = new.clone();
-        Self {
-            id,
-            customer_id,
-            status: Status::Pending,
-            total,
-            version: 1,
-            created_at,
-            updated_at: created_at,
-        }
-    }
-
-    /// Returns the order's first event, which the caller appends with sequence 1.
-    pub fn created(&self, new: &NewOrder, key: &str) -> OrderCreated {
-        let NewOrder {
-            customer_id,
-            total,
-            payment_method,
-        } = new.clone();
-        OrderCreated {
-            order_id: self.id,
-            customer_id,
-            total,
-            payment_method,
-            idempotency_key: Some(key.to_owned()),
-        }
-    }
-
     /// Marks a pending order as paid. If the client has cancelled the order in the meantime, the
     /// order stays cancelled, and payment-service refunds the payment.
     #[must_use]

@@ -22,12 +22,11 @@ use outbox_core::{
     Repairer, Transaction, timeouts,
 };
 use serde::{Deserialize, Serialize};
-use sqlx::PgConnection;
 use time::OffsetDateTime;
 use uuid::Uuid;
 
 use crate::events::{OrderCancelled, OrderCreated, OrderDeclined, OrderPaid, OrderRefunded};
-use crate::order::{CancelError, NewOrder, Status};
+use crate::order::{CancelError, NewOrder, Request, Status};
 use crate::{handler, idempotency, store};
 
 /// Makes a lost change again from its event. For example, `OrderCreated` inserts order 42, and
@@ -46,8 +45,7 @@ impl Repairer for OrderRepairer {
         let status = match event.event_type.as_str() {
             OrderCreated::TYPE => {
                 let created = event.payload(OrderCreated::VERSION)?;
-                insert(tx, &created, time).await?;
-                return self.restore_key(tx, created, time, &event.context).await;
+                return self.restore(tx, created, time, &event.context).await;
             }
             OrderCancelled::TYPE => Status::Cancelled,
             // Normally a handler makes these three changes again. The repairer knows every event all
@@ -59,33 +57,27 @@ impl Repairer for OrderRepairer {
             unknown => return Err(format!("this release does not know {unknown}").into()),
         };
         let id: Uuid = event.aggregate.key.parse()?;
+        let missing = "the order is missing, and the stream no longer has its first event";
+        let mut order = store::lock(tx, id).await?.ok_or(missing)?;
+        order.status = status;
+        order.version = event.sequence;
         // The table refuses a new status under the same version, and an operator who began to repair
         // the order by hand may have set the version already. schema.sql explains that rule.
         sqlx::query!("SET LOCAL orders.allow_change_without_event = on")
             .execute(&mut **tx)
             .await?;
-        let updated = sqlx::query!(
-            "UPDATE orders SET status = $2, version = $3, updated_at = $4 WHERE id = $1",
-            id,
-            status as Status,
-            event.sequence,
-            time,
-        )
-        .execute(&mut **tx)
-        .await?;
-        if updated.rows_affected() == 0 {
-            return Err(
-                "the order is missing, and the stream no longer has its first event".into(),
-            );
-        }
+        store::update(tx, &order).await?;
+        sqlx::query!("UPDATE orders SET updated_at = $2 WHERE id = $1", id, time)
+            .execute(&mut **tx)
+            .await?;
         Ok(())
     }
 }
 
 impl OrderRepairer {
-    /// Stores the key of the order. If the same request has placed a second order, schedules the
+    /// Stores the order and its key. If the same request has placed a second order, schedules the
     /// cancellation of the older of the two.
-    async fn restore_key(
+    async fn restore(
         &self,
         tx: &mut Transaction,
         event: OrderCreated,
@@ -97,17 +89,26 @@ impl OrderRepairer {
             customer_id,
             total,
             payment_method,
-            idempotency_key: Some(key),
-        } = event
-        else {
+            idempotency_key,
+        } = event;
+        // The order must come back even if another order has taken its key, so the key follows later.
+        let mut request = Request {
+            id: order_id,
+            order: NewOrder {
+                customer_id,
+                total,
+                payment_method,
+            },
+            key: None,
+            placed_at: Some(time),
+            context: context.clone(),
+        };
+        store::insert(tx, std::slice::from_ref(&request)).await?;
+        request.key = idempotency_key;
+        if request.key.is_none() {
             return Ok(());
-        };
-        let request = NewOrder {
-            customer_id,
-            total,
-            payment_method,
-        };
-        let Some(other) = idempotency::restore(tx, &key, order_id, &request, time).await? else {
+        }
+        let Some(other) = idempotency::restore(tx, &request).await? else {
             return Ok(());
         };
         // With another body, or after the key had expired, the client has asked for both orders.
@@ -127,30 +128,6 @@ impl OrderRepairer {
         timeouts::schedule(tx.with_context(&context), older, Duration::ZERO, &repeated).await?;
         Ok(())
     }
-}
-
-/// Inserts the order as `OrderCreated` describes it. A conflict is no error, because an operator
-/// may already have inserted the order by hand.
-async fn insert(
-    tx: &mut PgConnection,
-    event: &OrderCreated,
-    time: OffsetDateTime,
-) -> sqlx::Result<()> {
-    sqlx::query!(
-        r#"
-        INSERT INTO orders (id, customer_id, status, amount, currency, version, created_at, updated_at)
-        VALUES ($1, $2, 'pending', $3, $4, 1, $5, $5)
-        ON CONFLICT (id) DO NOTHING
-        "#,
-        event.order_id,
-        event.customer_id,
-        event.total.amount,
-        event.total.currency,
-        time,
-    )
-    .execute(tx)
-    .await?;
-    Ok(())
 }
 
 /// The timeout that cancels an order whose request has placed a newer order too.

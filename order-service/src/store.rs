@@ -3,24 +3,28 @@
 //! The functions that write take the caller's transaction and never commit, because the caller must
 //! append the order's event to the same transaction.
 
+use std::collections::HashMap;
+
+use outbox_core::column;
+use sqlx::types::Json;
 use sqlx::{PgConnection, PgExecutor, PgPool};
 use time::OffsetDateTime;
 use uuid::Uuid;
 
 use crate::events::Money;
-use crate::order::{NewOrder, Order, Status};
+use crate::order::{Order, Request, Status};
 
 /// A row of `orders`. `query_as!` fills only flat structs, so the row cannot be read straight into
 /// an `Order`, whose total is nested.
-pub(crate) struct Row {
-    pub id: Uuid,
-    pub customer_id: Uuid,
-    pub status: Status,
-    pub amount: i64,
-    pub currency: String,
-    pub version: i64,
-    pub created_at: OffsetDateTime,
-    pub updated_at: OffsetDateTime,
+struct Row {
+    id: Uuid,
+    customer_id: Uuid,
+    status: Status,
+    amount: i64,
+    currency: String,
+    version: i64,
+    created_at: OffsetDateTime,
+    updated_at: OffsetDateTime,
 }
 
 impl From<Row> for Order {
@@ -40,26 +44,58 @@ impl From<Row> for Order {
     }
 }
 
-/// Inserts a pending order at version 1.
-pub(crate) async fn insert(tx: &mut PgConnection, id: Uuid, new: &NewOrder) -> sqlx::Result<Order> {
-    let created_at = sqlx::query_scalar!(
+/// Inserts a pending order at version 1 for each request, together with its idempotency key. Returns
+/// the orders in the order of `requests`, with `None` for a request whose key or id is taken.
+///
+/// Every new order is written here, whether it comes from a client, the probe or the repairer.
+pub(crate) async fn insert(
+    tx: &mut PgConnection,
+    requests: &[Request],
+) -> sqlx::Result<Vec<Option<Order>>> {
+    // If another transaction has just inserted one of the keys, this statement waits for that
+    // transaction, so only one of two requests with the same key places an order. The keys are sorted,
+    // because otherwise two transactions could each hold a key that the other waits for.
+    //
+    // An id is taken only if an operator has inserted a lost order by hand, before the repairer.
+    let rows = sqlx::query_as!(
+        Row,
         r#"
-        INSERT INTO orders (id, customer_id, status, amount, currency, version)
-        VALUES ($1, $2, 'pending', $3, $4, 1)
-        RETURNING created_at
+        WITH new AS (
+            SELECT * FROM unnest($1::uuid[], $2::text[], $3::jsonb[], $4::timestamptz[], $5::uuid[], $6::bigint[], $7::text[])
+                AS new (id, key, request, placed_at, customer_id, amount, currency)
+        ), claimed AS (
+            INSERT INTO idempotency_keys (key, order_id, request)
+            SELECT key, id, request FROM new WHERE key IS NOT NULL ORDER BY key, id
+            ON CONFLICT (key) DO NOTHING
+            RETURNING order_id
+        )
+        INSERT INTO orders (id, customer_id, status, amount, currency, version, created_at, updated_at)
+        SELECT id, customer_id, 'pending', amount, currency, 1, coalesce(placed_at, now()), coalesce(placed_at, now())
+        FROM new
+        WHERE key IS NULL OR id IN (SELECT order_id FROM claimed)
+        ON CONFLICT (id) DO NOTHING
+        RETURNING id, customer_id, status AS "status: Status", amount, currency, version, created_at, updated_at
         "#,
-        id,
-        new.customer_id,
-        new.total.amount,
-        new.total.currency,
+        &column(requests, |request| request.id),
+        &column(requests, |request| request.key.as_deref()) as _,
+        &column(requests, |request| Json(&request.order)) as _,
+        &column(requests, |request| request.placed_at) as _,
+        &column(requests, |request| request.order.customer_id),
+        &column(requests, |request| request.order.total.amount),
+        &column(requests, |request| &request.order.total.currency) as _,
     )
-    .fetch_one(tx)
+    .fetch_all(&mut *tx)
     .await?;
+    // Add a rule: write what else belongs to the orders in `rows` here, such as the stock that they
+    // take. The repairer then makes those writes again too, so refuse no order in this function.
     outbox_core::crash_point!("order.after_insert");
-    Ok(Order::new(id, new, created_at))
+    let mut rows: HashMap<Uuid, Row> = rows.into_iter().map(|row| (row.id, row)).collect();
+    let orders = requests.iter().map(|request| rows.remove(&request.id));
+    Ok(orders.map(|row| row.map(Order::from)).collect())
 }
 
-/// Saves an order that [`lock`] has returned, and returns its new `updated_at`.
+/// Saves an order that [`lock`] has returned, and returns its new `updated_at`. Every change of an
+/// order is written here, whether it comes from a route, a handler or the repairer.
 pub(crate) async fn update(tx: &mut PgConnection, order: &Order) -> sqlx::Result<OffsetDateTime> {
     sqlx::query_scalar!(
         "UPDATE orders SET status = $2, version = $3, updated_at = now() WHERE id = $1 RETURNING updated_at",

@@ -1,13 +1,13 @@
 //! The order's transitions, handlers and repairer, without a broker.
 
+mod groups;
+
 use std::time::Duration;
 
-use axum::response::IntoResponse;
 use outbox_core::testing::{TestInbox, appended, envelope};
 use outbox_core::timeouts::Dispatcher;
 use outbox_core::{BoxError, DomainEvent, Envelope, EventContext, Outbox, Repairer};
 use service_kit::http::Caller;
-use sqlx::postgres::PgPoolOptions;
 use sqlx::{AssertSqlSafe, PgPool};
 use strum::VariantArray;
 use test_support::contracts::assert_handlers;
@@ -17,17 +17,15 @@ use test_support::{
 };
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
-use tokio::task::JoinSet;
 use uuid::Uuid;
 
-use crate::commands::{Placed, Request, cancel_order, place_order};
+use crate::commands::{cancel_order, place_orders};
 use crate::events::{Money, OrderCancelled, OrderCreated, PaymentMethod};
-use crate::group_commit::GroupCommit;
-use crate::handler::{self, PaymentCaptured, PaymentEventHandler};
+use crate::handler::{self, PaymentCaptured};
 use crate::order::Status::{self, Cancelled, Declined, Paid, Pending, Refunded};
-use crate::order::{NewOrder, Order};
+use crate::order::{NewOrder, Order, Request};
 use crate::repair::{OrderRepairer, timeout_handlers};
-use crate::store;
+use crate::{idempotency, store};
 
 const KEY_RETENTION: Duration = Duration::from_secs(60 * 60);
 
@@ -45,12 +43,14 @@ fn request_with_key(amount: i64, key: &str) -> Request {
         },
         payment_method: None,
     };
-    Request {
-        id: Uuid::now_v7(),
-        order,
-        key: key.to_owned(),
-        context: EventContext::new("test"),
-    }
+    Request::new(order, key.to_owned(), EventContext::new("test"))
+}
+
+/// Places the order in a transaction of its own. Returns `None` for a repeat.
+async fn place(db: &PgPool, request: &Request) -> Option<Order> {
+    let outbox = Outbox::new(db.clone());
+    let orders = place_orders(&outbox, std::slice::from_ref(request)).await;
+    orders.unwrap().swap_remove(0)
 }
 
 async fn database() -> PgPool {
@@ -65,10 +65,14 @@ async fn database() -> PgPool {
 
 /// Returns the status to which a transition leads from `status`.
 fn after<E>(status: Status, transition: impl Fn(&mut Order) -> Option<E>) -> Status {
-    let new = request(1).order;
     let mut order = Order {
+        id: Uuid::nil(),
+        customer_id: Uuid::nil(),
         status,
-        ..Order::new(Uuid::nil(), &new, OffsetDateTime::UNIX_EPOCH)
+        total: request(1).order.total,
+        version: 1,
+        created_at: OffsetDateTime::UNIX_EPOCH,
+        updated_at: OffsetDateTime::UNIX_EPOCH,
     };
     let has_event = transition(&mut order).is_some();
     assert_eq!(has_event, order.status != status);
@@ -99,7 +103,7 @@ fn each_transition_has_one_version_and_one_event() {
 
 #[test]
 fn the_handlers_fit_the_contract_of_payment_service() {
-    assert_handlers(&handler::stream(), &crate::handlers(PaymentEventHandler));
+    assert_handlers(&handler::stream(), &crate::handlers());
 }
 
 #[tokio::test]
@@ -107,11 +111,9 @@ async fn two_payments_in_one_commit_pay_their_order_once() {
     let db = database().await;
     let outbox = Outbox::new(db.clone());
     let request = request(100);
-    place_order(&outbox, &request).await.unwrap();
+    place(&db, &request).await.unwrap();
 
-    let inbox = TestInbox::new(db.clone(), crate::handlers(handler::PaymentEventHandler))
-        .await
-        .unwrap();
+    let inbox = TestInbox::new(db.clone(), crate::handlers()).await.unwrap();
     let captured = PaymentCaptured {
         payment_id: Uuid::now_v7(),
         order_id: request.id,
@@ -160,7 +162,6 @@ async fn update_by_hand(db: &PgPool, id: Uuid, change: &str) -> sqlx::Result<()>
 #[tokio::test]
 async fn the_database_refuses_a_change_that_has_no_event() {
     let db = database().await;
-    let outbox = Outbox::new(db.clone());
     for (status, change) in [
         ("paid", "status = 'cancelled'"),
         ("paid", "status = 'refunded'"),
@@ -170,7 +171,7 @@ async fn the_database_refuses_a_change_that_has_no_event() {
         ("pending", "currency = 'USD'"),
     ] {
         let request = request(100);
-        place_order(&outbox, &request).await.unwrap();
+        place(&db, &request).await.unwrap();
         let start = format!("status = '{status}', version = 2");
         update_by_hand(&db, request.id, &start).await.unwrap();
 
@@ -234,10 +235,10 @@ async fn stored_row(db: &PgPool, id: Uuid) -> String {
         .unwrap()
 }
 
-/// Three statements insert an order, and the compiler does not notice if one of them leaves out a
-/// column that is nullable or has a default.
+/// The compiler does not notice if the `INSERT` leaves out a column that is nullable or has a default,
+/// nor if the event lacks its value.
 #[tokio::test]
-async fn a_request_a_group_and_the_repairer_store_the_same_row() {
+async fn a_request_and_the_repairer_store_the_same_row() {
     /// The columns that no new order has, such as a tracking number, in alphabetical order.
     const SET_BY_A_LATER_CHANGE: &[&str] = &[];
     // Give every field a value here, and not the default of its column.
@@ -254,11 +255,9 @@ async fn a_request_a_group_and_the_repairer_store_the_same_row() {
         ..request(1)
     };
     let id = complete.id;
-    let (plain_db, group_db, restored_db) = tokio::join!(database(), database(), database());
+    let (plain_db, restored_db) = tokio::join!(database(), database());
 
-    place_order(&Outbox::new(plain_db.clone()), &complete)
-        .await
-        .unwrap();
+    place(&plain_db, &complete).await.unwrap();
     assert_eq!(
         columns_without_a_value(&plain_db, "orders").await,
         SET_BY_A_LATER_CHANGE,
@@ -267,31 +266,13 @@ async fn a_request_a_group_and_the_repairer_store_the_same_row() {
     );
     let expected = stored_row(&plain_db, id).await;
 
-    let group = GroupCommit::new(Outbox::new(group_db.clone()));
-    tokio::try_join!(group.place_order(complete), group.place_order(request(1))).unwrap();
-    // If the group's statement had failed, the plain statement would have stored each order.
-    let transactions = "SELECT count(DISTINCT xmin::text) FROM orders";
-    let transactions: i64 = sqlx::query_scalar(transactions)
-        .fetch_one(&group_db)
-        .await
-        .unwrap();
-    assert_eq!(
-        transactions, 1,
-        "`insert_batch` in src/group_commit.rs has failed"
-    );
-    assert_eq!(
-        stored_row(&group_db, id).await,
-        expected,
-        "`insert_batch` in src/group_commit.rs stores another row than a request"
-    );
-
     let created = appended::<OrderCreated>(&plain_db, id).await.unwrap();
     let event = envelope(id, 1, &created[0]).unwrap();
     repair(&restored_db, &event).await.unwrap();
     assert_eq!(
         stored_row(&restored_db, id).await,
         expected,
-        "either OrderCreated lacks a value, or `insert` in src/repair.rs does not store it"
+        "either OrderCreated lacks a value, or `restore` in src/repair.rs does not pass it on"
     );
 }
 
@@ -300,9 +281,7 @@ async fn the_repairer_completes_an_order_whose_version_an_operator_has_set() {
     let db = database().await;
     let request = request(100);
     let order_id = request.id;
-    place_order(&Outbox::new(db.clone()), &request)
-        .await
-        .unwrap();
+    place(&db, &request).await.unwrap();
     update_by_hand(&db, order_id, "version = 2").await.unwrap();
 
     let cancelled = envelope(order_id, 2, &OrderCancelled { order_id }).unwrap();
@@ -315,9 +294,7 @@ async fn the_repairer_completes_an_order_whose_version_an_operator_has_set() {
 /// Repairs the order of `request`, as if the request had placed it `age` ago.
 async fn repair_order(db: &PgPool, request: &Request, age: Duration) {
     let time = OffsetDateTime::now_utc() - age;
-    let created =
-        Order::new(request.id, &request.order, time).created(&request.order, &request.key);
-    let mut event = envelope(request.id, 1, &created).unwrap();
+    let mut event = envelope(request.id, 1, &request.to_event()).unwrap();
     event.time = time.format(&Rfc3339).unwrap();
     repair(db, &event).await.unwrap();
 }
@@ -328,10 +305,10 @@ async fn replayed_order(db: &PgPool, request: &Request) -> Uuid {
         id: Uuid::now_v7(),
         ..request.clone()
     };
-    match place_order(&Outbox::new(db.clone()), &retry).await.unwrap() {
-        Placed::Replayed(order) => order.id,
-        Placed::New(order) => panic!("the retry has placed {order:?}"),
-    }
+    let placed = place(db, &retry).await;
+    assert!(placed.is_none(), "the retry has placed {placed:?}");
+    let outbox = Outbox::new(db.clone());
+    idempotency::replay(&outbox, &retry).await.unwrap().id
 }
 
 /// Runs the timeouts that the repairer has scheduled, and returns the orders that are then cancelled.
@@ -390,7 +367,7 @@ async fn the_repairer_cancels_no_order_that_the_client_has_asked_for_or_that_is_
     ] {
         let lost = request_with_key(100, key);
         let newer = request_with_key(amount, key);
-        place_order(&Outbox::new(db.clone()), &newer).await.unwrap();
+        place(&db, &newer).await.unwrap();
         repair_order(&db, &lost, age).await;
         if key == "declined" {
             let decline = "status = 'declined', version = 2";
@@ -399,44 +376,4 @@ async fn the_repairer_cancels_no_order_that_the_client_has_asked_for_or_that_is_
         assert_eq!(replayed_order(&db, &newer).await, newer.id, "{key}");
     }
     assert!(cancelled_after_timeouts(&db).await.is_empty());
-}
-
-#[tokio::test]
-async fn a_group_shares_its_commit_but_not_its_keys_or_its_errors() {
-    let db = database().await;
-    let group = GroupCommit::new(Outbox::new(db.clone()));
-    let place = |amount, key| group.place_order(request_with_key(amount, key));
-    let placed = tokio::try_join!(place(1, "a"), place(2, "b"), place(2, "b")).unwrap();
-    assert!(
-        matches!(&placed, (Placed::New(_), Placed::New(a), Placed::Replayed(b)) if a.id == b.id),
-        "{placed:?}"
-    );
-    let commits = sqlx::query_as::<_, (i64, i64)>(
-        "SELECT count(*), count(DISTINCT xmin::text) FROM outbox_events",
-    );
-    assert_eq!(commits.fetch_one(&db).await.unwrap(), (2, 1));
-
-    let (valid, invalid) = tokio::join!(place(1, "c"), place(0, "d"));
-    assert!(valid.is_ok() && invalid.is_err(), "{valid:?} {invalid:?}");
-}
-
-#[tokio::test]
-async fn a_group_without_a_connection_fails_as_one_and_does_not_queue_again() {
-    let options = database().await.connect_options().as_ref().clone();
-    let db = PgPoolOptions::new()
-        .max_connections(1)
-        .acquire_timeout(Duration::from_secs(6))
-        .connect_lazy_with(options);
-    let connection = db.acquire().await.unwrap();
-    let group = std::sync::Arc::new(GroupCommit::new(Outbox::new(db)));
-    let place =
-        |group: std::sync::Arc<GroupCommit>| async move { group.place_order(request(1)).await };
-    let requests: JoinSet<_> = std::iter::repeat_n(group, 20).map(place).collect();
-    // The group gives up after six seconds. An order that queued for the pool again would wait for
-    // six more, and would get this connection.
-    tokio::time::sleep(Duration::from_secs(9)).await;
-    drop(connection);
-    for result in requests.join_all().await {
-        assert_eq!(result.unwrap_err().into_response().status(), 503);
-    }
 }

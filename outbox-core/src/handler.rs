@@ -172,10 +172,14 @@ pub trait Handler<E: Sync>: Send + Sync + 'static {
     /// [shared transactions](crate::Handlers::with_shared_transactions). Otherwise it always calls
     /// `handle`.
     ///
-    /// Override this function if you want one statement for all the events. If you append events,
-    /// call [`Transaction::with_context`] with the consumed event's context before each append, so
-    /// that each new event names the right cause. Your function works for several events at once, so
-    /// its log lines and spans belong to none of them: add the ids that you need to each line.
+    /// Override this function if you want one statement for all the events. Then let `handle` call it
+    /// with a slice of one event, and keep the work in this function alone. With two copies, a later
+    /// change to `handle` would hold for a single event, but not under load.
+    ///
+    /// If you append events, call [`Transaction::with_context`] with the consumed event's context
+    /// before each append, so that each new event names the right cause. Your function works for
+    /// several events at once, so its log lines and spans belong to none of them: add the ids that you
+    /// need to each line.
     ///
     /// Your statements may take 30 s, but once the default `handle_batch` of another handler has run
     /// in the same transaction, your function gets only one second, and its work is thrown away if

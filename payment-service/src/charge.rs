@@ -15,15 +15,13 @@
 //! the retry charges. But both calls carry the payment's id as their *idempotency key*, the value
 //! by which a gateway recognises a repeated request, so the gateway takes the money only once.
 
-use std::sync::Arc;
-
 use outbox_core::{ExternalHandler, HandlerError, Received, Transaction};
 
 use crate::charge_intent::{self, ChargeIntents, Intent};
-use crate::gateway::{Charge, ChargeRequest, ChargeStatus, GatewayError};
+use crate::gateway::{Charge, ChargeRequest, ChargeStatus, Gateway, GatewayError};
 use crate::orders::OrderCreated;
 use crate::outbox;
-use crate::payment::{EXPIRED, Payment, Report};
+use crate::payment::{EXPIRED, Report};
 use crate::settlement::Settlement;
 
 /// The handler of `OrderCreated`. The library runs `call` outside any transaction, and then runs
@@ -39,12 +37,14 @@ impl ExternalHandler<OrderCreated> for ChargeHandler {
     type Output = Option<(Intent, Report)>;
 
     async fn call(&self, event: &Received<OrderCreated>) -> Result<Self::Output, HandlerError> {
+        let account = self.settlement.guard.account().await?;
         // Step 1: record the intent. There is none to record if the payment exists already.
-        let Some(intent) = self.intents.record(event).await? else {
+        let Some(intent) = self.intents.record(event, &account.fingerprint).await? else {
             return Ok(None);
         };
         // Steps 2 and 3: look for an earlier charge, and charge if there is none.
-        let report = self.ask_gateway(&event.data, &intent).await?;
+        let gateway = &*account.gateway;
+        let report = self.ask_gateway(gateway, &event.data, &intent).await?;
         Ok(Some((intent, report)))
     }
 
@@ -57,55 +57,6 @@ impl ExternalHandler<OrderCreated> for ChargeHandler {
         let Some((intent, report)) = output else {
             return Ok(());
         };
-        let payment = self.make_payment(tx, event, intent, report).await?;
-        charge_intent::replace_with(tx, &payment).await
-    }
-}
-
-impl ChargeHandler {
-    pub fn new(settlement: Settlement) -> Self {
-        Self {
-            intents: ChargeIntents::new(settlement.db.clone(), Arc::clone(&settlement.guard)),
-            settlement,
-        }
-    }
-
-    /// Gets the order charged, at most once, and returns what the gateway has reported. `intent`
-    /// must be committed.
-    pub async fn ask_gateway(
-        &self,
-        order: &OrderCreated,
-        intent: &Intent,
-    ) -> Result<Report, HandlerError> {
-        // Rarely, it is too late to charge. You can skip this case on a first reading.
-        if intent.is_written_off || intent.is_overdue(self.settlement.deadline) {
-            return self.give_up(intent).await;
-        }
-
-        // Step 2: if an earlier call may have happened, look its charge up.
-        let earlier = self.look_up(intent).await.map_err(GatewayError::retry)?;
-
-        // Step 3: charge, unless an earlier call has asked for the money already.
-        match earlier {
-            None => self.charge(order, intent, None).await,
-            // The earlier call stopped halfway, before any money moved. This call completes it.
-            Some(Charge {
-                id,
-                status: ChargeStatus::Prepared,
-            }) => self.charge(order, intent, Some(id)).await,
-            Some(charge) => Ok(Report::Charge(charge)),
-        }
-    }
-
-    /// Returns the order's payment, with the status that the gateway has reported, and appends the
-    /// payment's event to `tx`.
-    pub async fn make_payment(
-        &self,
-        tx: &mut Transaction,
-        event: &Received<OrderCreated>,
-        intent: &Intent,
-        report: &Report,
-    ) -> Result<Payment, HandlerError> {
         let context = &event.envelope.context;
         let mut payment = intent.to_payment(&event.data);
         // A restored backup may lack a payment whose outcome other services know already. The
@@ -116,18 +67,47 @@ impl ChargeHandler {
         self.settlement
             .apply(tx, context, &mut payment, report)
             .await?;
-        Ok(payment)
+        charge_intent::replace_with(tx, &payment).await
+    }
+}
+
+impl ChargeHandler {
+    pub fn new(settlement: Settlement) -> Self {
+        Self {
+            intents: ChargeIntents::new(settlement.db.clone()),
+            settlement,
+        }
     }
 
-    /// Returns the charge that an earlier call has made for this order, if there is such a charge.
-    ///
-    /// An ordinary first attempt cannot have an earlier call, so it sends no request here. The
-    /// field `Intent::may_have_earlier_call` explains when an attempt has to ask.
-    async fn look_up(&self, intent: &Intent) -> Result<Option<Charge>, GatewayError> {
-        if !intent.may_have_earlier_call {
-            return Ok(None);
+    /// Gets the order charged, at most once, and returns what the gateway has reported. `intent`
+    /// must be committed.
+    async fn ask_gateway(
+        &self,
+        gateway: &dyn Gateway,
+        order: &OrderCreated,
+        intent: &Intent,
+    ) -> Result<Report, HandlerError> {
+        // Rarely, it is too late to charge. You can skip this case on a first reading.
+        if intent.is_written_off || intent.is_overdue(self.settlement.deadline) {
+            return give_up(gateway, intent).await;
         }
-        intent.account.gateway.look_up(&intent.query()).await
+
+        // Step 2: if an earlier call may have happened, look its charge up.
+        let earlier = look_up(gateway, intent).await;
+
+        // Step 3: charge, unless an earlier call has asked for the money already.
+        match earlier.map_err(GatewayError::retry)? {
+            // Add a rule: to decline a payment, return `self.on_rejection(intent, reason)` in this
+            // arm. Never decline before the look-up. If an earlier call has taken the money and lost
+            // its response, the order would be declined, and the shop would keep that money.
+            None => self.charge(gateway, order, intent, None).await,
+            // The earlier call stopped halfway, before any money moved. This call completes it.
+            Some(Charge {
+                id,
+                status: ChargeStatus::Prepared,
+            }) => self.charge(gateway, order, intent, Some(id)).await,
+            Some(charge) => Ok(Report::Charge(charge)),
+        }
     }
 
     /// Asks the gateway for the money. `prepared_id` names a charge that an earlier call has
@@ -135,6 +115,7 @@ impl ChargeHandler {
     /// event.
     async fn charge(
         &self,
+        gateway: &dyn Gateway,
         order: &OrderCreated,
         intent: &Intent,
         prepared_id: Option<String>,
@@ -150,7 +131,6 @@ impl ChargeHandler {
         };
         // Some gateways, such as Stripe, create a charge in one request and confirm the charge in a
         // second. They use `self.intents` to store the charge's id between the two requests.
-        let gateway = &intent.account.gateway;
         match gateway.charge(&request, &self.intents).await {
             Ok(charge) => Ok(Report::Charge(charge)),
             Err(GatewayError::Rejected(reason)) => self.on_rejection(intent, reason).await,
@@ -187,23 +167,34 @@ impl ChargeHandler {
             Some(_) => Ok(Report::NoChargeYet(reason)),
         }
     }
+}
 
-    /// Finds the outcome of an order for which no charge may start any more, because
-    /// `PAYMENT_DEADLINE` has passed or the intent is written off.
-    ///
-    /// If an earlier call has made a charge, the payment takes its status from that charge.
-    /// Otherwise the order is declined, and `settlement` refunds any money that turns up later.
-    async fn give_up(&self, intent: &Intent) -> Result<Report, HandlerError> {
-        let reason = EXPIRED.to_owned();
-        if intent.is_written_off {
-            return Ok(Report::NoChargeYet(reason));
-        }
-        match self.look_up(intent).await {
-            Ok(Some(charge)) => Ok(Report::Charge(charge)),
-            Ok(None) if intent.may_have_earlier_call => Ok(Report::NoChargeYet(reason)),
-            Ok(None) => Ok(Report::NoCharge(reason)),
-            Err(error) if intent.may_be_paid() => Err(error.retry()),
-            Err(error) => Ok(Report::Expired(error.to_string())),
-        }
+/// Returns the charge that an earlier call has made for this order, if there is such a charge.
+///
+/// An ordinary first attempt cannot have an earlier call, so it sends no request here. The field
+/// `Intent::may_have_earlier_call` explains when an attempt has to ask.
+async fn look_up(gateway: &dyn Gateway, intent: &Intent) -> Result<Option<Charge>, GatewayError> {
+    if !intent.may_have_earlier_call {
+        return Ok(None);
+    }
+    gateway.look_up(&intent.query()).await
+}
+
+/// Finds the outcome of an order for which no charge may start any more, because `PAYMENT_DEADLINE`
+/// has passed or the intent is written off.
+///
+/// If an earlier call has made a charge, the payment takes its status from that charge. Otherwise the
+/// order is declined, and `settlement` refunds any money that turns up later.
+async fn give_up(gateway: &dyn Gateway, intent: &Intent) -> Result<Report, HandlerError> {
+    let reason = EXPIRED.to_owned();
+    if intent.is_written_off {
+        return Ok(Report::NoChargeYet(reason));
+    }
+    match look_up(gateway, intent).await {
+        Ok(Some(charge)) => Ok(Report::Charge(charge)),
+        Ok(None) if intent.may_have_earlier_call => Ok(Report::NoChargeYet(reason)),
+        Ok(None) => Ok(Report::NoCharge(reason)),
+        Err(error) if intent.may_be_paid() => Err(error.retry()),
+        Err(error) => Ok(Report::Expired(error.to_string())),
     }
 }

@@ -12,18 +12,20 @@
 //!
 //! If the payment is never stored, the intent remains, and the module `monitor` raises an alert.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use outbox_core::telemetry::error_chain;
-use outbox_core::{EarlierCalls, Envelope, HandlerError, Received, Transaction};
+use outbox_core::{
+    EarlierCalls, Envelope, Error, GroupCommit, HandlerError, Outbox, Received, Transaction, column,
+};
 use sqlx::{PgExecutor, PgPool};
 use time::OffsetDateTime;
 use uuid::Uuid;
 
 use crate::gateway::{ChargeQuery, GatewayError, PreparedCharges};
-use crate::guard::{Account, Guard, Refusal};
 use crate::orders::OrderCreated;
 use crate::payment::Payment;
 use crate::store::{self, Insertion};
@@ -33,53 +35,65 @@ const GONE: &str = "the charge intent was completed or written off during the ca
 /// Why an event is rejected if another event has asked for the money of the same order.
 const SECOND_PAYMENT: &str = "the order has a payment already";
 
+/// An event that asks for money, and the fingerprint of the gateway that is to charge it.
+pub struct NewIntent {
+    pub envelope: Arc<Envelope>,
+    pub order: OrderCreated,
+    pub fingerprint: String,
+}
+
 /// A row of `charge_intents`, as [`insert`] returns it.
 pub struct IntentRow {
-    pub payment_id: Uuid,
+    payment_id: Uuid,
     /// The row existed before the statement.
     pub is_repeat: bool,
-    pub charge_id: Option<String>,
-    pub is_written_off: bool,
-    pub ordered_at: OffsetDateTime,
+    charge_id: Option<String>,
+    is_written_off: bool,
+    ordered_at: OffsetDateTime,
     pub requested_at: OffsetDateTime,
 }
 
-/// Inserts the intent to charge for an event, which commits at once if `db` is the pool. Returns
-/// `None`, and records nothing, if the order has a payment, or if the gateway with this `fingerprint`
-/// is no longer accepted.
+/// Inserts the intents, which commit at once if `db` is the pool, and returns their rows in the same
+/// order. An intent gets `None`, and no row, if its order has a payment, or if its gateway is no longer
+/// accepted.
 ///
-/// If the intent exists already, the statement sets its column `is_repeat`, which is how a retry
+/// If an intent exists already, the statement sets its column `is_repeat`, which is how a retry
 /// learns of an earlier attempt.
 pub async fn insert(
     db: impl PgExecutor<'_>,
-    envelope: &Envelope,
-    order: &OrderCreated,
-    fingerprint: &str,
-) -> sqlx::Result<Option<IntentRow>> {
-    // `least` makes the deadline count from now if the event has no time, or a time in the future.
-    sqlx::query_as!(
+    intents: &[NewIntent],
+) -> Result<Vec<Option<IntentRow>>, Error> {
+    // `least` makes the deadline count from now if the event has no time, or a time in the future. The
+    // rows are sorted, so that two instances with copies of the same events cannot deadlock.
+    let rows = sqlx::query_as!(
         IntentRow,
         r#"
         INSERT INTO charge_intents AS intent
             (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence, ordered_at)
-        SELECT $1, $2, $3, $4, $5, $6, least($7, now())
-        WHERE NOT order_has_payment($2) AND EXISTS (SELECT FROM accepted_gateways WHERE fingerprint = $8)
+        SELECT payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence, least(ordered_at, now())
+        FROM unnest($1::uuid[], $2::uuid[], $3::bigint[], $4::text[], $5::text[], $6::bigint[], $7::timestamptz[], $8::text[])
+             AS new (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence, ordered_at, fingerprint)
+        WHERE NOT order_has_payment(new.order_id) AND new.fingerprint IN (SELECT fingerprint FROM accepted_gateways)
+        ORDER BY payment_id
         ON CONFLICT (payment_id) DO UPDATE
         SET is_repeat = true, requested_at = now(), ordered_at = coalesce(intent.ordered_at, excluded.ordered_at)
         RETURNING payment_id, is_repeat, charge_id, abandoned_at IS NOT NULL AS "is_written_off!",
                   ordered_at AS "ordered_at!", requested_at
         "#,
-        envelope.id,
-        order.order_id,
-        order.total.amount,
-        order.total.currency,
-        envelope.aggregate.key,
-        envelope.sequence,
-        envelope.appended_at(),
-        fingerprint,
+        &column(intents, |new| new.envelope.id),
+        &column(intents, |new| new.order.order_id),
+        &column(intents, |new| new.order.total.amount),
+        &column(intents, |new| &new.order.total.currency) as _,
+        &column(intents, |new| &new.envelope.aggregate.key) as _,
+        &column(intents, |new| new.envelope.sequence),
+        &column(intents, |new| new.envelope.appended_at()) as _,
+        &column(intents, |new| &new.fingerprint) as _,
     )
-    .fetch_optional(db)
-    .await
+    .fetch_all(db)
+    .await?;
+    let mut rows: HashMap<_, _> = rows.into_iter().map(|row| (row.payment_id, row)).collect();
+    let rows = intents.iter().map(|new| rows.remove(&new.envelope.id));
+    Ok(rows.collect())
 }
 
 /// A committed charge intent, as the current attempt has read it. An *attempt* is one run of the
@@ -87,8 +101,6 @@ pub async fn insert(
 pub struct Intent {
     /// The id of the `OrderCreated` event, which is also the id that the payment will have.
     pub payment_id: Uuid,
-    /// The account at the gateway that this attempt may call.
-    pub account: Arc<Account>,
     /// Whether the attempt must look for an earlier charge before it charges. There are two reasons
     /// for that:
     ///
@@ -117,11 +129,7 @@ pub struct Intent {
 
 impl Intent {
     /// Completes the committed row of `event` with what the library knows about earlier calls.
-    pub async fn new(
-        event: &Received<OrderCreated>,
-        row: IntentRow,
-        account: Arc<Account>,
-    ) -> Result<Self, HandlerError> {
+    async fn new(event: &Received<OrderCreated>, row: IntentRow) -> Result<Self, HandlerError> {
         // Usually an earlier call has left its intent behind, but a restored backup may lack that
         // intent. The library tells us when this is possible. We ask only after the commit, so that
         // the answer holds for the database that has our intent.
@@ -131,7 +139,6 @@ impl Intent {
         };
         Ok(Self {
             payment_id: row.payment_id,
-            account,
             may_have_earlier_call: row.is_repeat || unrecorded_until.is_some(),
             charge_id: row.charge_id,
             unrecorded_until,
@@ -182,16 +189,20 @@ impl Intent {
 /// transaction, because an intent must survive when the attempt fails.
 pub struct ChargeIntents {
     db: PgPool,
-    guard: Arc<Guard>,
+    /// Intents that are recorded at the same time share one statement, and so one commit.
+    inserts: GroupCommit<NewIntent, Option<IntentRow>, Error>,
 }
 
 impl ChargeIntents {
-    pub fn new(db: PgPool, guard: Arc<Guard>) -> Self {
-        Self { db, guard }
+    pub fn new(db: PgPool) -> Self {
+        let inserts = GroupCommit::new(Outbox::new(db.clone()), |outbox, intents| {
+            Box::pin(insert(outbox.pool(), intents))
+        });
+        Self { db, inserts }
     }
 
-    /// Commits the intent to charge for this event. Returns `None`, and records nothing, if the
-    /// event's payment is stored already.
+    /// Commits the intent to charge for this event, at the gateway with this `fingerprint`. Returns
+    /// `None`, and records nothing, if the event's payment is stored already.
     ///
     /// # Errors
     /// If another event has an intent or a payment for the same order, this event is rejected and
@@ -199,14 +210,19 @@ impl ChargeIntents {
     pub async fn record(
         &self,
         event: &Received<OrderCreated>,
+        fingerprint: &str,
     ) -> Result<Option<Intent>, HandlerError> {
-        let account = self.guard.account(&self.db).await.map_err(Refusal::retry)?;
-        match insert(&self.db, &event.envelope, &event.data, &account.fingerprint).await {
-            Ok(Some(row)) => return Ok(Some(Intent::new(event, row, account).await?)),
+        let new = NewIntent {
+            envelope: Arc::clone(&event.envelope),
+            order: event.data.clone(),
+            fingerprint: fingerprint.to_owned(),
+        };
+        match self.inserts.submit(new).await {
+            Ok(Some(row)) => return Ok(Some(Intent::new(event, row).await?)),
             Ok(None) => {}
             // The violation does not prove that the order has a second event, because a concurrent
             // duplicate of this event can cause it too. The query below tells the two apart.
-            Err(error) if violates_one_per_order(&error) => {}
+            Err(Error::Database(error)) if violates_one_per_order(&error) => {}
             Err(error) => return Err(error.into()),
         }
         // Something is in the way: this event's own payment, another event for the same order, or a
@@ -215,10 +231,12 @@ impl ChargeIntents {
             r#"
             SELECT EXISTS (SELECT FROM payments WHERE id = $1) AS "is_stored!",
                    EXISTS (SELECT FROM charge_intents WHERE order_id = $2 AND payment_id <> $1 AND abandoned_at IS NULL)
-                       OR EXISTS (SELECT FROM payments WHERE order_id = $2) AS "has_other_payment!"
+                       OR EXISTS (SELECT FROM payments WHERE order_id = $2) AS "has_other_payment!",
+                   NOT EXISTS (SELECT FROM accepted_gateways WHERE fingerprint = $3) AS "is_revoked!"
             "#,
             event.envelope.id,
             event.data.order_id,
+            fingerprint,
         )
         .fetch_one(&self.db)
         .await?;
@@ -228,8 +246,9 @@ impl ChargeIntents {
         if obstacle.has_other_payment {
             return Err(HandlerError::Reject(SECOND_PAYMENT.into()));
         }
-        if !account.is_recorded(&self.db).await? {
-            return Err(Refusal::Unchecked("they have just been revoked".to_owned()).retry());
+        if obstacle.is_revoked {
+            let reason = "the gateway's settings have just been revoked";
+            return Err(HandlerError::Unavailable(reason.into()));
         }
         Err("another instance has recorded the same charge intent at the same time".into())
     }

@@ -7,6 +7,7 @@ use service_kit::StartError;
 use service_kit::config::{ServiceConfig, duration};
 
 use crate::gateway::GatewayConfig;
+use crate::operator::{audit, confirm_move, write_off};
 
 /// Charges for orders and publishes an event for each change. You can give every setting as a flag
 /// or as an environment variable.
@@ -85,17 +86,17 @@ pub enum Command {
     /// differ, and 3 if they could not be compared.
     ///
     /// Set DATABASE_URL and PAYMENT_GATEWAY_URL, or give their flags before `audit`.
-    Audit(crate::audit::Options),
+    Audit(audit::Options),
     /// Let the service use the gateway of these settings, although another gateway or account has
     /// its charges. The command lists the orders that are unfinished there, and declines those that
     /// are in doubt. The exit code is 1 if the move is not possible yet.
     ///
     /// Set DATABASE_URL and the new gateway's settings, or give their flags before `confirm-move`.
-    ConfirmMove(crate::confirm_move::Options),
+    ConfirmMove(confirm_move::Options),
     /// Take over the refund of a payment that `outboxctl status` reports, so that the service
     /// neither refunds nor reports the payment any more. The exit code is 1 if the payment is
     /// unknown, is not reported, or can still pay for its order.
     ///
     /// Set DATABASE_URL, or give its flag before `write-off`.
-    WriteOff(crate::write_off::Options),
+    WriteOff(write_off::Options),
 }

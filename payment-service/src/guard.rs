@@ -16,9 +16,8 @@
 //! - The gateway knows a charge of this database, so only the key or the address is new.
 //! - An operator confirms a move, with the command in the module `confirm_move`.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use outbox_core::telemetry::error_chain;
@@ -26,6 +25,8 @@ use outbox_core::{HandlerError, with_db_timeout};
 use service_kit::{AppState, StartError, WRONG_SETTINGS};
 use sqlx::{PgConnection, PgExecutor, PgPool};
 use time::OffsetDateTime;
+use tokio::sync::watch;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -33,6 +34,9 @@ use crate::gateway::{self, ChargeQuery, Gateway, GatewayConfig, SANDBOX};
 
 /// How often an instance checks its settings again.
 const INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long an attempt waits for the first check of its settings, which is at most `INTERVAL` away.
+const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The component of `/health/status` that fails while the check has no result.
 const COMPONENT: &str = "payment gateway";
@@ -55,18 +59,13 @@ pub enum Refusal {
     Unanswered(String),
     #[error("cannot check the gateway's settings: {0}")]
     Unchecked(String),
-}
-
-impl Refusal {
-    /// The event is not at fault, so it waits for the right settings and never becomes a dead letter.
-    pub fn retry(self) -> HandlerError {
-        HandlerError::Unavailable(self.into())
-    }
+    #[error("cannot check the gateway's settings: {0}")]
+    Database(String),
 }
 
 impl From<sqlx::Error> for Refusal {
     fn from(error: sqlx::Error) -> Self {
-        Self::Unchecked(error_chain(&error))
+        Self::Database(error_chain(&error))
     }
 }
 
@@ -77,9 +76,8 @@ pub struct Account {
     /// Identifies the URL and the API key, without revealing them.
     pub fingerprint: String,
     pub is_sandbox: bool,
-    is_accepted: AtomicBool,
-    /// Locked during a check, so that a burst of events causes one check and shares its refusal.
-    last_refusal: tokio::sync::Mutex<Option<(Instant, Refusal)>>,
+    /// The result of the latest check of these settings. `None` until the first has ended.
+    verdict: watch::Sender<Option<Result<(), Refusal>>>,
 }
 
 impl Account {
@@ -90,25 +88,8 @@ impl Account {
             gateway: gateway::connect(&config)?,
             fingerprint: fingerprint(&config),
             is_sandbox: config.url == SANDBOX,
-            is_accepted: AtomicBool::new(false),
-            last_refusal: tokio::sync::Mutex::default(),
+            verdict: watch::Sender::new(None),
         })
-    }
-
-    async fn ensure_accepted(&self, db: &PgPool) -> Result<(), Refusal> {
-        let mut last_refusal = self.last_refusal.lock().await;
-        if self.is_accepted.load(Ordering::Relaxed) {
-            return Ok(());
-        }
-        if let Some((refused_at, refusal)) = &*last_refusal
-            && refused_at.elapsed() < INTERVAL
-        {
-            return Err(refusal.clone());
-        }
-        let result = with_db_timeout(self.apply_for_acceptance(db)).await;
-        self.is_accepted.store(result.is_ok(), Ordering::Relaxed);
-        *last_refusal = result.clone().err().map(|why| (Instant::now(), why));
-        result
     }
 
     /// Adds these settings to `accepted_gateways`, if they need no operator.
@@ -279,6 +260,7 @@ impl History {
 }
 
 /// Gives the handlers the gateway of the current settings, if the database accepts those settings.
+/// Only the task [`watch`](Self::watch) makes the check, and the handlers read its latest result.
 pub struct Guard {
     config: GatewayConfig,
     latest: Mutex<Arc<Account>>,
@@ -286,18 +268,27 @@ pub struct Guard {
 
 impl Guard {
     pub fn new(config: GatewayConfig) -> Result<Self, StartError> {
-        let latest = Mutex::new(Arc::new(Account::new(&config)?));
-        Ok(Self { config, latest })
+        Ok(Self {
+            latest: Mutex::new(Arc::new(Account::new(&config)?)),
+            config,
+        })
     }
 
-    /// Returns the account that an attempt may call. Once the settings are accepted, this method
-    /// asks neither the database nor the gateway.
-    pub async fn account(&self, db: &PgPool) -> Result<Arc<Account>, Refusal> {
-        let account = self
-            .read_settings()
-            .map_err(|error| Refusal::Unchecked(error.to_string()))?;
-        account.ensure_accepted(db).await?;
-        Ok(account)
+    /// Returns the account that an attempt may call. The check can be two seconds old, so the
+    /// statement that records an intent checks `accepted_gateways` again.
+    ///
+    /// # Errors
+    /// `Unavailable` while the settings are refused. The event is not at fault, so it waits for the
+    /// right settings and never becomes a dead letter.
+    pub async fn account(&self) -> Result<Arc<Account>, HandlerError> {
+        let retry = |refusal: Refusal| HandlerError::Unavailable(refusal.into());
+        let account = self.read_settings().map_err(retry)?;
+        let mut verdicts = account.verdict.subscribe();
+        let _ = timeout(FIRST_CHECK_TIMEOUT, verdicts.wait_for(Option::is_some)).await;
+        match verdicts.borrow().clone() {
+            Some(verdict) => verdict.map(|()| account).map_err(retry),
+            None => Err(retry(Refusal::Unchecked("no check has ended yet".into()))),
+        }
     }
 
     /// Returns the account of the settings that were last read, whether or not they are accepted.
@@ -306,11 +297,12 @@ impl Guard {
     }
 
     /// A setting in a file can change while the service runs.
-    fn read_settings(&self) -> Result<Arc<Account>, StartError> {
-        let config = self.config.read_files()?;
+    fn read_settings(&self) -> Result<Arc<Account>, Refusal> {
+        let invalid = |error: StartError| Refusal::Unchecked(error.to_string());
+        let config = self.config.read_files().map_err(invalid)?;
         let mut latest = self.latest();
         if latest.fingerprint != fingerprint(&config) {
-            *latest = Arc::new(Account::new(&config)?);
+            *latest = Arc::new(Account::new(&config).map_err(invalid)?);
         }
         Ok(Arc::clone(&latest))
     }
@@ -335,7 +327,7 @@ impl Guard {
         let mut is_refused = false;
         loop {
             health.set_warning(COMPONENT, self.unchecked().gateway.warning());
-            let result = self.check_again(db).await;
+            let result = self.check(db).await;
             match &result {
                 Err(refusal @ (Refusal::Sandbox | Refusal::OtherAccount)) => {
                     if !is_refused {
@@ -362,12 +354,16 @@ impl Guard {
         }
     }
 
-    /// Also notices that a move or a restore has removed the settings from `accepted_gateways`.
-    async fn check_again(&self, db: &PgPool) -> Result<(), Refusal> {
-        let account = self.unchecked();
-        if !with_db_timeout(account.is_recorded(db)).await? {
-            account.is_accepted.store(false, Ordering::Relaxed);
+    /// Checks the current settings once, and gives the handlers the result. This also notices that a
+    /// move or a restore has removed the settings from `accepted_gateways`.
+    pub async fn check(&self, db: &PgPool) -> Result<(), Refusal> {
+        let account = self.read_settings()?;
+        let result = with_db_timeout(account.apply_for_acceptance(db)).await;
+        // A failed statement says nothing about the settings. If it replaced the last result, one
+        // closed connection would stop all charges until the next check.
+        if !matches!(result, Err(Refusal::Database(_))) {
+            account.verdict.send_replace(Some(result.clone()));
         }
-        self.account(db).await.map(drop)
+        result
     }
 }

@@ -11,21 +11,18 @@
 //! Read the module `charge` first, because it shows how to make a call that cannot be rolled back.
 //! Then read `refund`, and `settlement` for the payments that are not final at once. [`gateway`]
 //! has the code that talks to each provider, and `guard` keeps the service from calling the wrong
-//! one. `audit`, `confirm_move` and `write_off` are an operator's commands. You can skip
-//! `charge_batch`, which only saves statements.
+//! one. `operator` has the commands that an operator runs.
 
-mod audit;
 mod charge;
-mod charge_batch;
 mod charge_intent;
 mod config;
-mod confirm_move;
 mod events;
 pub mod gateway;
 mod guard;
 mod http;
 mod metrics;
 mod monitor;
+mod operator;
 mod orders;
 mod outbox;
 mod payment;
@@ -36,7 +33,6 @@ mod store;
 #[cfg(test)]
 mod tests;
 mod webhook;
-mod write_off;
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -49,6 +45,7 @@ use crate::charge::ChargeHandler;
 use crate::config::{Command, Config};
 use crate::guard::Guard;
 use crate::monitor::Monitor;
+use crate::operator::{audit, confirm_move, write_off};
 use crate::orders::{OrderCancelled, OrderCreated};
 use crate::refund::RefundHandler;
 use crate::settlement::{CheckPayment, Settlement};
@@ -128,7 +125,6 @@ async fn start(service: Service, config: Config) -> Result<ExitCode, StartError>
 /// the gateway outside any transaction, and its `handle` then stores the result in a transaction.
 fn handlers(settlement: Settlement, limits: &CallLimits) -> Handlers {
     let charges = ChargeHandler::new(settlement.clone());
-    let charges = charge_batch::Batched::new(charges, settlement.clone()); // only for speed
     Handlers::new()
         .on_external::<OrderCreated>(charges, limits)
         .on_external::<OrderCancelled>(RefundHandler(settlement), limits)

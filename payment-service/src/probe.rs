@@ -5,15 +5,18 @@
 //! instance, and would then charge customers without storing their payments. So the probe also runs
 //! the statements of a charge, and rolls them back. It never calls the gateway.
 
+use std::sync::Arc;
+
 use outbox_core::testing::envelope;
 use outbox_core::{BoxError, EventContext, Outbox};
 use uuid::Uuid;
 
+use crate::charge_intent::{self, NewIntent};
 use crate::events::Money;
 use crate::orders::OrderCreated;
 use crate::outbox::append_since;
 use crate::payment::Payment;
-use crate::{charge_intent, store};
+use crate::store;
 
 pub async fn run(outbox: Outbox) -> Result<(), BoxError> {
     store::find(outbox.pool(), Uuid::nil()).await?;
@@ -31,7 +34,6 @@ pub async fn run(outbox: Outbox) -> Result<(), BoxError> {
         },
         payment_method: None,
     };
-    let event = envelope(order.order_id, 1, &order)?;
     // The probe must not depend on the gateway's settings, so it accepts some of its own.
     let fingerprint = format!("probe-{}", order.order_id);
     sqlx::query!(
@@ -40,9 +42,13 @@ pub async fn run(outbox: Outbox) -> Result<(), BoxError> {
     )
     .execute(&mut *tx)
     .await?;
-    let intent = charge_intent::insert(&mut *tx, &event, &order, &fingerprint)
-        .await?
-        .ok_or("the charge intent was not stored")?;
+    let new = NewIntent {
+        envelope: Arc::new(envelope(order.order_id, 1, &order)?),
+        order: order.clone(),
+        fingerprint,
+    };
+    let intent = charge_intent::insert(&mut *tx, &[new]).await?.pop();
+    let intent = intent.flatten().ok_or("the charge intent was not stored")?;
 
     // This payment belongs to a second order. The first order's payment would delete the intent, and
     // PostgreSQL checks no deferred key of a deleted row.

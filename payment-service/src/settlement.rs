@@ -23,7 +23,7 @@ use sqlx::PgPool;
 use uuid::Uuid;
 
 use crate::gateway::{Charge, ChargeQuery, ChargeStatus, GatewayError, RefundRequest};
-use crate::guard::{Account, Guard, Refusal};
+use crate::guard::Guard;
 use crate::payment::{EXPIRED, Payment, Report, Status};
 use crate::store::RefundRecord;
 use crate::{events, outbox, store};
@@ -81,24 +81,14 @@ impl ExternalHandler<CheckPayment> for Settlement {
 }
 
 impl Settlement {
-    /// Returns the account at the gateway, unless the settings name the wrong one.
-    pub async fn account(&self) -> Result<Arc<Account>, HandlerError> {
-        self.guard.account(&self.db).await.map_err(Refusal::retry)
-    }
-
     /// Looks the charge up, and refunds the charge if its money must go back. This method calls the
     /// gateway, so it belongs in a handler's `call`. Pass the result to `store` in `handle`.
     pub async fn check(&self, payment: &Payment) -> Result<Report, HandlerError> {
         let query = ChargeQuery::recorded(payment.id, payment.charge_id.as_deref());
         // A failed look-up leads to a retry even after the deadline, because the customer may have
         // paid in time.
-        let charge = self
-            .account()
-            .await?
-            .gateway
-            .look_up(&query)
-            .await
-            .map_err(GatewayError::retry)?;
+        let gateway = &self.guard.account().await?.gateway;
+        let charge = gateway.look_up(&query).await.map_err(GatewayError::retry)?;
         let unknown = "the gateway does not know the charge".to_owned();
         Ok(match charge {
             Some(charge) => self.settle(payment, charge).await?,
@@ -142,7 +132,7 @@ impl Settlement {
             amount: payment.amount.amount,
             currency: payment.amount.currency.clone(),
         };
-        let report = match self.account().await?.gateway.refund(&request).await {
+        let report = match self.guard.account().await?.gateway.refund(&request).await {
             Ok(status) => Report::Charge(Charge {
                 id: request.charge_id,
                 status,

@@ -105,12 +105,14 @@ pub async fn insert(tx: &mut PgConnection, payment: &Payment) -> sqlx::Result<In
         payment.refund_error,
         payment.charge_id,
     )
-    .execute(tx)
+    .execute(&mut *tx)
     .await?;
-    Ok(match inserted.rows_affected() {
-        0 => Insertion::WrittenOff,
-        _ => Insertion::Stored,
-    })
+    if inserted.rows_affected() == 0 {
+        return Ok(Insertion::WrittenOff);
+    }
+    // Add a rule: write what else belongs to a new payment here, such as its row of a ledger. The
+    // payment can be pending, and can be refunded later, so `update` may need your write too.
+    Ok(Insertion::Stored)
 }
 
 /// Stores the changes to a payment that [`lock`] has returned. If a look-up has found nothing new,

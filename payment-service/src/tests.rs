@@ -1,5 +1,7 @@
 //! The handlers against a database and the sandbox, without a broker.
 
+mod groups;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +22,8 @@ use crate::{handlers, probe};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-pub fn sandbox_settlement(db: &PgPool) -> Settlement {
+/// Returns a settlement whose guard has not checked the sandbox yet.
+fn unchecked_settlement(db: &PgPool) -> Settlement {
     let config = GatewayConfig {
         url: gateway::SANDBOX.to_owned(),
         api_key: None,
@@ -35,11 +38,15 @@ pub fn sandbox_settlement(db: &PgPool) -> Settlement {
     }
 }
 
-fn sandbox_handlers(db: &PgPool) -> Handlers {
-    handlers(
-        sandbox_settlement(db),
-        &CallLimits::from_timeout(TIMEOUT).with_concurrency(1),
-    )
+pub async fn sandbox_settlement(db: &PgPool) -> Settlement {
+    let settlement = unchecked_settlement(db);
+    settlement.guard.check(db).await.unwrap();
+    settlement
+}
+
+fn handlers_of(settlement: Settlement) -> Handlers {
+    let limits = CallLimits::from_timeout(TIMEOUT).with_concurrency(1);
+    handlers(settlement, &limits)
 }
 
 pub async fn database() -> PgPool {
@@ -73,7 +80,7 @@ pub async fn begin(db: &PgPool) -> Transaction {
 
 pub async fn inbox() -> (PgPool, TestInbox, OrderCreated) {
     let db = database().await;
-    let inbox = TestInbox::new(db.clone(), sandbox_handlers(&db))
+    let inbox = TestInbox::new(db.clone(), handlers_of(sandbox_settlement(&db).await))
         .await
         .unwrap();
     (db, inbox, order_created(Uuid::now_v7(), 100).data)
@@ -89,7 +96,7 @@ async fn event_types(db: &PgPool) -> Vec<String> {
 #[tokio::test]
 async fn the_handlers_fit_the_contract_of_order_service() {
     let db = PgPool::connect_lazy("postgres://unused").unwrap();
-    assert_handlers(&orders::stream(), &sandbox_handlers(&db));
+    assert_handlers(&orders::stream(), &handlers_of(unchecked_settlement(&db)));
 }
 
 #[tokio::test]

@@ -17,7 +17,7 @@
 //!   span as failed. The event's span is marked if its attempt fails. After a failure in a shared
 //!   transaction, the event first runs again alone, so the trace shows your spans twice.
 //! - A task that you spawn has no ids, unless you spawn `future.in_current_span()`. Neither has the
-//!   stream of a response's body, an outer layer, or your own `handle_batch`.
+//!   stream of a response's body, an outer layer, a group of `GroupCommit`, or your own `handle_batch`.
 //!
 //! To pass a trace on to another service of yours, send the header `traceparent`. service-kit installs
 //! the global propagator, so you can copy `trace_headers` from `payment-service/src/gateway/http.rs`.
@@ -38,6 +38,7 @@ mod start;
 mod supervisor;
 mod value;
 
+pub use db::command::Database;
 pub use db::migrate::migrate;
 pub use health::WRONG_SETTINGS;
 pub use relay::run_relay;

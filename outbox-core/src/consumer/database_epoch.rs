@@ -18,7 +18,8 @@ use sqlx::PgPool;
 use time::OffsetDateTime;
 use tokio::sync::Mutex;
 
-use crate::db::{BatchError, Batcher, Timestamp, with_db_timeout};
+use crate::db::batcher::{BatchError, Batcher};
+use crate::db::{Timestamp, with_db_timeout};
 
 /// Whether your database can tell you about the earlier calls for an event. You get it from
 /// [`Received::earlier_calls`](crate::Received::earlier_calls).

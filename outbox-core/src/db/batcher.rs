@@ -1,9 +1,9 @@
 //! Combines concurrent calls into batches, so that many callers share one set of statements and one
 //! commit.
 //!
-//! The consumer uses a `Batcher` for its lookups in the inbox and for shared commits. If you follow
-//! a call into `Batcher::submit`, the trail ends at a channel. The work itself is done by the
-//! function that was passed to `Batcher::spawn`.
+//! The consumer uses a `Batcher` for its lookups in the inbox and for shared commits, and
+//! `GroupCommit` uses one for requests. If you follow a call into `Batcher::submit`, the trail ends at
+//! a channel. The work itself is done by the function that was passed to `Batcher::spawn`.
 
 use std::error::Error;
 use std::fmt;

@@ -94,6 +94,23 @@ impl DbErrorClass {
     }
 }
 
+/// Returns true if the application or the database has refused some of a transaction's work, so that
+/// nothing has committed and the rest of the work may succeed without that part.
+pub(crate) fn is_refusal(error: &(dyn Error + 'static)) -> bool {
+    // query_canceled, which is also the code of `statement_timeout`.
+    let is_timeout = find(error)
+        .and_then(sqlx::Error::as_database_error)
+        .is_some_and(|error| error.code().as_deref() == Some("57014"));
+    match DbErrorClass::of(error) {
+        Some(DbErrorClass::Unavailable) => false,
+        // Only lost changes concern a single aggregate.
+        Some(DbErrorClass::WriteBarrier) => {
+            matches!(find(error), Some(WriteRefusal::LostChanges(_)))
+        }
+        _ => !is_timeout,
+    }
+}
+
 /// Returns true if a migration has changed the result type of a prepared statement. Such a
 /// statement keeps failing for as long as its connection lives.
 ///

@@ -25,9 +25,8 @@ use sqlx::query::Query;
 use sqlx::{PgPool, PgTransaction, Postgres};
 use tokio::time::timeout;
 
-pub use self::batcher::{BatchError, Batcher};
 pub use self::error_class::DbErrorClass;
-pub(crate) use self::error_class::is_stale_plan;
+pub(crate) use self::error_class::{is_refusal, is_stale_plan};
 pub use self::live_connection::{ConnectionFailure, on_live_connection};
 pub use self::migrate::{
     check_migrations, ensure_migrated, migrations, run_library_migrations, run_migrations,
@@ -147,7 +146,15 @@ pub fn interval(duration: Duration) -> PgInterval {
     }
 }
 
-/// Collects one field of every row into a vector, which a query can bind as an array.
-pub(crate) fn column<'a, R, T>(rows: &'a [R], field: impl Fn(&'a R) -> T) -> Vec<T> {
+/// Collects one field of every row into a vector, which a query can bind as an array. With one array
+/// for each column and `unnest`, a single statement writes any number of rows.
+///
+/// # Examples
+///
+/// ```
+/// let rows = [("apples", 3), ("pears", 5)];
+/// assert_eq!(outbox_core::column(&rows, |(_, count)| *count), [3, 5]);
+/// ```
+pub fn column<'a, R, T>(rows: &'a [R], field: impl Fn(&'a R) -> T) -> Vec<T> {
     rows.iter().map(field).collect()
 }

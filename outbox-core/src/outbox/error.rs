@@ -53,6 +53,10 @@ pub enum Error {
     /// You have cancelled a nested `begin`, which makes sqlx roll the whole transaction back.
     #[error("the outer transaction has ended, because a nested transaction failed to begin")]
     TransactionEnded,
+    /// The [group](crate::GroupCommit) of your request has failed as a whole, or its function has
+    /// panicked. The group may have committed.
+    #[error("the request's group has failed")]
+    Group(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
 impl Error {

@@ -10,12 +10,14 @@ pub(crate) mod admission;
 pub(crate) mod barrier;
 pub(crate) mod derived;
 mod error;
+pub(crate) mod group_commit;
 pub(crate) mod json;
 pub(crate) mod states;
 
 use std::collections::HashSet;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
@@ -88,6 +90,8 @@ pub struct Outbox {
     waiters: Arc<Semaphore>,
     /// The `SET LOCAL` statements that are sent at the start of each transaction.
     settings: Arc<str>,
+    /// In the handle that a group gets, each commit sets this flag: see `group_commit`.
+    has_committed: Option<Arc<AtomicBool>>,
     /// Wakes the relay after each commit that has appended an event.
     pub(crate) wakeup: Wakeup,
     /// Wakes the dispatcher of timeouts after each commit that has scheduled a timeout.
@@ -108,6 +112,7 @@ impl Outbox {
             transactions: Arc::new(Semaphore::new(Semaphore::MAX_PERMITS)),
             waiters: Arc::new(Semaphore::new(barrier::MAX_WAITERS)),
             settings: Arc::default(),
+            has_committed: None,
             db,
             wakeup: Wakeup::default(),
             wake_dispatcher: Wakeup::default(),
@@ -236,6 +241,7 @@ impl Outbox {
             inner: on_live_connection(&self.db, begin).await?,
             writer,
             _permit: permit,
+            has_committed: self.has_committed.clone(),
             context: None,
             events: Vec::new(),
             has_scheduled: false,
@@ -320,6 +326,7 @@ pub struct Transaction {
     inner: PgTransaction<'static>,
     writer: Writer,
     _permit: OwnedSemaphorePermit,
+    has_committed: Option<Arc<AtomicBool>>,
     pub(crate) context: Option<EventContext>,
     /// The appended events. They stay in memory until the commit, so that one statement can insert
     /// them all.
@@ -410,6 +417,13 @@ impl Transaction {
         Ok(found.map(|Json(event)| event))
     }
 
+    /// Returns true if a restore or a failover has undone changes in this database, and they are not
+    /// all made again yet. Ask before a step that would keep a handler from repeating its lost work.
+    pub async fn has_lost_changes(&mut self) -> Result<bool, Error> {
+        let has_open_loss = sqlx::query_scalar(HAS_OPEN_LOSS);
+        Ok(has_open_loss.fetch_one(&mut *self.inner).await?)
+    }
+
     /// Returns the underlying sqlx transaction, for your functions that take
     /// `&mut sqlx::Transaction`.
     pub fn as_sqlx(&mut self) -> &mut PgTransaction<'static> {
@@ -469,6 +483,9 @@ impl Transaction {
         insert(&mut self.inner, &self.events).await?;
         crash_point!("outbox.after_append");
         self.inner.commit().await?;
+        if let Some(has_committed) = &self.has_committed {
+            has_committed.store(true, Ordering::Relaxed);
+        }
         crash_point!("outbox.after_commit");
         if !self.events.is_empty() {
             self.wakeup.notify();
@@ -713,3 +730,9 @@ const APPEND: &str = "
     SELECT * FROM appended";
 
 const FIND_EVENT: &str = "SELECT payload FROM outbox_event_at($1, $2, $3) WHERE event_type = $4";
+
+const HAS_OPEN_LOSS: &str = "
+    SELECT EXISTS (
+        SELECT FROM data_loss_incidents
+        WHERE kind IN ('outbox_rolled_back', 'inbox_rolled_back') AND resolved_at IS NULL
+    )";

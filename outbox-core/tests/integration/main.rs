@@ -7,6 +7,7 @@ mod cloudevents;
 mod cluster;
 mod consumer;
 mod existing_rows;
+mod group_commit;
 mod large_events;
 mod large_tables;
 mod migrations;

@@ -74,8 +74,7 @@ pub struct ServiceConfig {
     pub(crate) process: ProcessArgs,
     /// The database.
     #[command(flatten)]
-    #[doc(hidden)]
-    pub database: DatabaseArgs,
+    pub(crate) database: DatabaseArgs,
     /// The broker.
     #[command(flatten)]
     pub(crate) broker: BrokerArgs,

@@ -12,8 +12,8 @@ use tokio::time::{Instant, timeout};
 use crate::http::problem::Problem;
 use crate::http::refusals::Refusal;
 
-/// Enough to fill the batches of a group commit, and few enough to get a connection before the
-/// pool's timeout.
+/// Enough for large groups of requests, and few enough that each gets a connection before the pool's
+/// timeout if they all run alone.
 const IN_FLIGHT_PER_CONNECTION: usize = 16;
 
 const MAX_QUEUED: usize = 512;

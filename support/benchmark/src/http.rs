@@ -15,18 +15,10 @@ const SESSIONS: usize = 8;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub async fn http(bench: &mut Bench) -> anyhow::Result<()> {
-    compare_with_sql(bench, &[("RELAY", "off")]).await
-}
-
-pub async fn http_group_commit(bench: &mut Bench) -> anyhow::Result<()> {
-    compare_with_sql(bench, &[("RELAY", "off"), ("GROUP_COMMIT", "on")]).await
-}
-
-async fn compare_with_sql(bench: &mut Bench, settings: &[(&str, &str)]) -> anyhow::Result<()> {
     let round = bench.load_duration / 4;
     // No broker: relay and consumer have nothing to do.
     let broker = format!("nats://127.0.0.1:{}", free_port());
-    let (service, url) = order_service(bench, &broker, settings).await?;
+    let (service, url) = order_service(bench, &broker).await?;
     let mut sessions = try_join_all((0..SESSIONS).map(|_| PgConnection::connect(&url))).await?;
     let (over_http, over_sql) = bench
         .alternate(
@@ -41,18 +33,15 @@ async fn compare_with_sql(bench: &mut Bench, settings: &[(&str, &str)]) -> anyho
 }
 
 /// An order-service that takes orders, and the URL of its database.
-async fn order_service(
-    bench: &Bench,
-    broker: &str,
-    more: &[(&str, &str)],
-) -> anyhow::Result<(Service, String)> {
+async fn order_service(bench: &Bench, broker: &str) -> anyhow::Result<(Service, String)> {
     let database = bench.postgres.create_database("bench").await?;
     let settings = [
         ("DATABASE_URL", &*database),
         ("NATS_URL", broker),
+        ("RELAY", "off"),
         ("RUST_LOG", "warn"),
     ];
-    let service = Service::start("order-service", &[&settings, more].concat()).await?;
+    let service = Service::start("order-service", &settings).await?;
     let http = http_client();
     let url = service.url("/orders");
     let takes_orders = async || {

@@ -101,8 +101,6 @@ enum Part {
     Overload,
     /// POST /orders, versus one SQL statement
     Http,
-    /// The same with GROUP_COMMIT=on
-    HttpGroupCommit,
     /// A relay drains the outbox, versus a publisher
     Relay,
     /// A relay that reads the WAL, versus polling
@@ -309,7 +307,6 @@ async fn measure(part: Part, bench: &mut Bench) -> anyhow::Result<()> {
         Part::ParkedEvents => faults::parked_events(bench).await,
         Part::RemoteDatabase => orders::remote_database(bench).await,
         Part::Overload => overload::overload(bench).await,
-        Part::HttpGroupCommit => http::http_group_commit(bench).await,
         Part::Http => http::http(bench).await,
         Part::Relay => relay::relay(bench).await,
         Part::Cdc => cdc::cdc(bench).await,

@@ -210,21 +210,18 @@ async fn different_keys_are_orders_of_their_own() {
 
 #[tokio::test]
 async fn a_request_without_a_key_gets_400_with_an_example_that_works() {
-    for group_commit in ["off", "on"] {
-        let settings = [("GROUP_COMMIT", group_commit)];
-        let (service, database) = start_without_broker("order-service", &settings).await;
-        let db = PgPool::connect(&database).await.unwrap();
-        let body = order_of(Uuid::new_v4());
-        let request = || http_client().post(service.url("/orders")).json(&body);
+    let (service, database) = start_without_broker("order-service", &[]).await;
+    let db = PgPool::connect(&database).await.unwrap();
+    let body = order_of(Uuid::new_v4());
+    let request = || http_client().post(service.url("/orders")).json(&body);
 
-        let problem = send_repeating_503(request()).await.problem(400);
-        await_rows(&db, "SELECT count(*) FROM orders", &["0"]).await;
+    let problem = send_repeating_503(request()).await.problem(400);
+    await_rows(&db, "SELECT count(*) FROM orders", &["0"]).await;
 
-        let example = problem["detail"].as_str().unwrap().split('`').nth(1);
-        let (name, key) = example.unwrap().split_once(": ").unwrap();
-        let placed = send_repeating_503(request().header(name, key)).await;
-        assert_eq!(placed.status, 201, "{placed:?}");
-    }
+    let example = problem["detail"].as_str().unwrap().split('`').nth(1);
+    let (name, key) = example.unwrap().split_once(": ").unwrap();
+    let placed = send_repeating_503(request().header(name, key)).await;
+    assert_eq!(placed.status, 201, "{placed:?}");
 }
 
 #[tokio::test]

@@ -15,9 +15,8 @@ use std::process::ExitCode;
 use outbox_core::telemetry::error_chain;
 use outbox_core::{EventContext, Outbox, Transaction, with_db_timeout};
 use service_kit::config::ServiceConfig;
-use service_kit::{ConnectionSettings, StartError};
-use sqlx::postgres::PgPoolOptions;
-use sqlx::{Connection, PgConnection};
+use service_kit::{Database, StartError};
+use sqlx::PgConnection;
 use uuid::Uuid;
 
 use crate::SERVICE;
@@ -61,10 +60,7 @@ pub enum WriteOffError {
 
 /// Prints the payment and the outcome, and returns the exit code.
 pub async fn run(config: &ServiceConfig, options: &Options) -> Result<ExitCode, StartError> {
-    // These two lines use internals of service-kit, which any release may change. They read
-    // DATABASE_URL exactly as the service does, even if the URL is in a file.
-    let database_url = &config.database.database_url;
-    let database = ConnectionSettings::new("DATABASE_URL", database_url, SERVICE)?;
+    let database = Database::new(config, SERVICE)?;
 
     // The exit code tells the outcome even if the text cannot be written, as to a closed pipe.
     let id = options.payment_id;
@@ -80,13 +76,8 @@ pub async fn run(config: &ServiceConfig, options: &Options) -> Result<ExitCode, 
     }
 }
 
-async fn commit_write_off(
-    database: ConnectionSettings,
-    options: &Options,
-) -> Result<Summary, WriteOffError> {
-    // A single connection fails at once and says why, whereas a pool would only time out.
-    database.connect().await?.close().await?;
-    let outbox = Outbox::new(database.pool(PgPoolOptions::new()));
+async fn commit_write_off(database: Database, options: &Options) -> Result<Summary, WriteOffError> {
+    let outbox = Outbox::new(database.connect().await?);
     // The command appends no event, but needs two other things from `begin`. The commit is
     // synchronous, so a crash cannot undo a write-off on which the operator has acted. And after a
     // restore, `begin` waits until the outbox is reconciled, as every other change does.
@@ -189,19 +180,24 @@ async fn lock_payment(tx: &mut PgConnection, id: Uuid) -> sqlx::Result<Option<Re
     .await
 }
 
-/// Marks the locked intent or payment. An intent's write-off takes three columns, which
-/// schema.sql explains.
-async fn mark_written_off(tx: &mut PgConnection, id: Uuid) -> sqlx::Result<()> {
+/// Writes these intents off. That takes three columns, which schema.sql explains.
+pub async fn write_intents_off(tx: &mut PgConnection, payment_ids: &[Uuid]) -> sqlx::Result<()> {
     sqlx::query!(
         r#"
         UPDATE charge_intents
         SET abandoned_at = coalesce(abandoned_at, now()), closed_at = now(), last_error = 'written off'
-        WHERE payment_id = $1 AND closed_at IS NULL
+        WHERE payment_id = ANY ($1) AND closed_at IS NULL
         "#,
-        id,
+        payment_ids,
     )
-    .execute(&mut *tx)
+    .execute(tx)
     .await?;
+    Ok(())
+}
+
+/// Marks the locked intent or payment.
+async fn mark_written_off(tx: &mut PgConnection, id: Uuid) -> sqlx::Result<()> {
+    write_intents_off(tx, &[id]).await?;
     // Rarely both rows exist, for example if somebody has stored the payment by hand. If only the
     // intent was reported, the payment is healthy and must stay refundable.
     sqlx::query!(
@@ -289,7 +285,7 @@ mod tests {
     impl Attempt {
         async fn start() -> Self {
             let db = database().await;
-            let handler = ChargeHandler::new(sandbox_settlement(&db));
+            let handler = ChargeHandler::new(sandbox_settlement(&db).await);
             let event = order_created(Uuid::now_v7(), 100);
             let output = handler.call(&event).await.unwrap();
             run(&db, "UPDATE charge_intents SET is_dead_letter = true").await;

@@ -22,8 +22,8 @@ use outbox_core::telemetry::error_chain;
 use outbox_core::with_db_timeout;
 use serde::Serialize;
 use service_kit::config::{ServiceConfig, duration};
-use service_kit::{ConnectionSettings, StartError};
-use sqlx::PgConnection;
+use service_kit::{Database, StartError};
+use sqlx::PgPool;
 use time::OffsetDateTime;
 use uuid::Uuid;
 
@@ -98,12 +98,9 @@ pub async fn run(
     gateway: &dyn Gateway,
     options: &Options,
 ) -> Result<ExitCode, StartError> {
-    // These two lines use internals of service-kit, which any release may change. They read
-    // DATABASE_URL exactly as the service does, even if the URL is in a file.
-    let database_url = &config.database.database_url;
-    let settings = ConnectionSettings::new("DATABASE_URL", database_url, SERVICE)?;
+    let database = Database::new(config, SERVICE)?;
     let audit = async {
-        let db = with_db_timeout(settings.connect()).await?;
+        let db = with_db_timeout(database.connect()).await?;
         let report = Audit::start(db, gateway, options).await?.compare().await?;
         print(&report, options.json)?;
         Ok::<_, AuditError>(report)
@@ -120,7 +117,7 @@ pub async fn run(
 }
 
 struct Audit<'a> {
-    db: PgConnection,
+    db: PgPool,
     gateway: &'a dyn Gateway,
     retry_delay: Duration,
     /// The audit covers the *window* from `since` to `started_at`. Both times are on the database's
@@ -133,13 +130,9 @@ struct Audit<'a> {
 }
 
 impl<'a> Audit<'a> {
-    async fn start(
-        mut db: PgConnection,
-        gateway: &'a dyn Gateway,
-        options: &Options,
-    ) -> sqlx::Result<Self> {
+    async fn start(db: PgPool, gateway: &'a dyn Gateway, options: &Options) -> sqlx::Result<Self> {
         let now = sqlx::query_scalar!(r#"SELECT now() AS "now!""#);
-        let started_at = with_db_timeout(now.fetch_one(&mut db)).await?;
+        let started_at = with_db_timeout(now.fetch_one(&db)).await?;
         Ok(Self {
             db,
             gateway,
@@ -159,7 +152,7 @@ impl<'a> Audit<'a> {
         let problems = sqlx::query!(
             r#"SELECT payment_id AS "id!", problem AS "detail!" FROM outboxctl_problems()"#
         );
-        for problem in with_db_timeout(problems.fetch_all(&mut self.db)).await? {
+        for problem in with_db_timeout(problems.fetch_all(&self.db)).await? {
             self.add("charge_not_refunded", problem.id, problem.detail);
         }
         self.findings.sort();
@@ -211,7 +204,7 @@ impl<'a> Audit<'a> {
             &payment_ids,
             self.started_at,
         )
-        .fetch_all(&mut self.db)
+        .fetch_all(&self.db)
         .await?;
         for (listed, row) in std::iter::zip(page, rows) {
             let ListedCharge {
@@ -262,7 +255,7 @@ impl<'a> Audit<'a> {
             self.since,
             self.started_at,
         )
-        .fetch(&mut self.db)
+        .fetch(&self.db)
         .try_filter(|payment| std::future::ready(!self.listed.contains(&payment.id)));
         let unlisted: Vec<_> = with_db_timeout(payments.try_collect()).await?;
         for payment in unlisted {

@@ -11,15 +11,15 @@ use std::io::{Write, stderr, stdout};
 use std::process::ExitCode;
 
 use outbox_core::telemetry::error_chain;
-use outbox_core::{EventContext, Outbox, with_db_timeout};
+use outbox_core::{EventContext, Outbox, column, with_db_timeout};
 use service_kit::config::ServiceConfig;
-use service_kit::{ConnectionSettings, StartError};
-use sqlx::postgres::PgPoolOptions;
-use sqlx::{Connection, PgConnection};
+use service_kit::{Database, StartError};
+use sqlx::PgConnection;
 use uuid::Uuid;
 
 use crate::SERVICE;
 use crate::guard::{self, Account, History, Refusal};
+use crate::operator::write_off::write_intents_off;
 
 #[derive(Debug, clap::Args)]
 pub struct Options {
@@ -56,10 +56,7 @@ pub async fn run(
     account: &Account,
     options: &Options,
 ) -> Result<ExitCode, StartError> {
-    // These two lines use internals of service-kit, which any release may change. They read
-    // DATABASE_URL exactly as the service does, even if the URL is in a file.
-    let database_url = &config.database.database_url;
-    let database = ConnectionSettings::new("DATABASE_URL", database_url, SERVICE)?;
+    let database = Database::new(config, SERVICE)?;
 
     match with_db_timeout(confirm(database, account, options)).await {
         Ok(outcome) => {
@@ -77,18 +74,17 @@ pub async fn run(
 }
 
 async fn confirm(
-    database: ConnectionSettings,
+    database: Database,
     account: &Account,
     options: &Options,
 ) -> Result<Outcome, MoveError> {
+    let db = database.connect().await?;
     // Without this check, a repeat of the command would decline the orders that the new gateway is
     // charging at that moment.
-    let mut db = database.connect().await?;
-    if account.is_recorded(&mut db).await? {
+    if account.is_recorded(&db).await? {
         return Ok(Outcome::NoMove);
     }
-    let history = History::read(&mut db).await?;
-    db.close().await?;
+    let history = History::read(&mut *db.acquire().await?).await?;
     match account.compare_with(&history).await {
         Ok(()) => return Ok(Outcome::NoMove),
         Err(Refusal::Sandbox | Refusal::OtherAccount) => {}
@@ -96,9 +92,9 @@ async fn confirm(
     }
 
     // After a restore, `begin` waits until the service has found out what the database has lost.
-    let outbox = Outbox::new(database.pool(PgPoolOptions::new()));
+    let outbox = Outbox::new(db);
     let mut tx = outbox.begin(&EventContext::new("confirm-move")).await?;
-    if !options.again && has_open_loss(&mut tx).await? {
+    if !options.again && tx.has_lost_changes().await? {
         return Err(MoveError::OpenIncident);
     }
     if !options.yes {
@@ -106,7 +102,7 @@ async fn confirm(
     }
     guard::lock_intents(&mut tx).await?;
     let unfinished = list_unfinished(&mut tx).await?;
-    write_intents_off(&mut tx).await?;
+    write_intents_off(&mut tx, &column(&unfinished, |row| row.payment_id)).await?;
     let now = sqlx::query_scalar!(r#"SELECT clock_timestamp() AS "now!""#)
         .fetch_one(&mut *tx)
         .await?;
@@ -114,21 +110,6 @@ async fn confirm(
     account.record(&mut tx, Some(now)).await?;
     tx.commit().await?;
     Ok(Outcome::Confirmed(unfinished))
-}
-
-/// Returns true if a restore or a failover has lost payments that only their own gateway can bring
-/// back. The table belongs to outbox-core, which has no public function for this question.
-async fn has_open_loss(tx: &mut PgConnection) -> sqlx::Result<bool> {
-    sqlx::query_scalar!(
-        r#"
-        SELECT EXISTS (
-            SELECT FROM data_loss_incidents
-            WHERE kind IN ('outbox_rolled_back', 'inbox_rolled_back') AND resolved_at IS NULL
-        ) AS "is_open!"
-        "#,
-    )
-    .fetch_one(tx)
-    .await
 }
 
 /// An order whose money the old gateway may hold.
@@ -159,20 +140,6 @@ async fn list_unfinished(tx: &mut PgConnection) -> sqlx::Result<Vec<Unfinished>>
     )
     .fetch_all(tx)
     .await
-}
-
-/// An intent's write-off takes three columns, which schema.sql explains.
-async fn write_intents_off(tx: &mut PgConnection) -> sqlx::Result<()> {
-    sqlx::query!(
-        r#"
-        UPDATE charge_intents
-        SET abandoned_at = coalesce(abandoned_at, now()), closed_at = now(), last_error = 'written off'
-        WHERE closed_at IS NULL
-        "#,
-    )
-    .execute(tx)
-    .await?;
-    Ok(())
 }
 
 enum Outcome {

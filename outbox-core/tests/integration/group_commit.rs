@@ -1,0 +1,235 @@
+//! Requests that share a transaction: what one of them can and cannot do to the others.
+//!
+//! Each test has one thread, so the requests that it submits together always form one group.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use futures::future::join_all;
+use futures::{FutureExt, poll};
+use outbox_core::{Error, EventContext, GroupCommit, Outbox, column};
+use serde_json::json;
+use sqlx::postgres::PgPoolOptions;
+use sqlx::{ConnectOptions, PgPool};
+use test_support::things::{TestOutbox, ThingHappened, context, run};
+use test_support::{Proxy, await_rows};
+
+/// The name of a thing to store, which also chooses how its request misbehaves, and a counter of the
+/// runs that have had the request.
+type Request = (&'static str, Arc<AtomicUsize>);
+
+#[derive(Debug, thiserror::Error)]
+enum ThingError {
+    #[error("out of stock")]
+    OutOfStock,
+    #[error(transparent)]
+    Transaction(#[from] Error),
+}
+
+async fn store(outbox: &Outbox, requests: &[Request]) -> Result<Vec<String>, ThingError> {
+    for (_, runs) in requests {
+        runs.fetch_add(1, Ordering::Relaxed);
+    }
+    let names = column(requests, |(name, _)| *name);
+    let mut tx = outbox.begin_new(&context()).await?;
+    let insert = sqlx::query("INSERT INTO things SELECT unnest($1::text[])").bind(&names);
+    insert.execute(&mut *tx).await.map_err(Error::from)?;
+    assert!(!names.contains(&"panics"), "a bug");
+    if names.contains(&"refused") {
+        return Err(ThingError::OutOfStock);
+    }
+    for name in &names {
+        tx.with_context(&EventContext::new(*name));
+        tx.append(name, 1, &ThingHappened(json!({})))?;
+    }
+    tx.commit().await?;
+    assert!(!names.contains(&"panics-late"), "a bug");
+    if names.contains(&"fails-late") {
+        return Err(ThingError::OutOfStock);
+    }
+    Ok(column(&names, |name| name.to_uppercase()))
+}
+
+const THINGS: &str = "
+    CREATE TABLE things (name text PRIMARY KEY CHECK (name <> 'invalid'));
+    CREATE TABLE releases ();
+    CREATE FUNCTION at_commit() RETURNS trigger LANGUAGE plpgsql AS $$
+    BEGIN
+        IF NEW.name = 'deferred' THEN RAISE check_violation; END IF;
+        IF NEW.name = 'cancelled' THEN RAISE query_canceled; END IF;
+        WHILE NEW.name = 'slow' AND NOT EXISTS (SELECT FROM releases) LOOP PERFORM pg_sleep(0.01); END LOOP;
+        RETURN NULL;
+    END $$;
+    CREATE CONSTRAINT TRIGGER at_commit AFTER INSERT ON things INITIALLY DEFERRED
+    FOR EACH ROW EXECUTE FUNCTION at_commit()";
+
+const NAMES: &str = "SELECT name FROM things ORDER BY name";
+const IS_SLEEPING: &str = "SELECT DISTINCT true FROM pg_stat_activity
+                           WHERE datname = current_database() AND wait_event = 'PgSleep'";
+
+struct Things {
+    group: GroupCommit<Request, String, ThingError>,
+    runs: Arc<AtomicUsize>,
+}
+
+impl Things {
+    fn new(db: &PgPool) -> Self {
+        let outbox = Outbox::new(db.clone());
+        Self {
+            group: GroupCommit::new(outbox, |outbox, requests| store(outbox, requests).boxed()),
+            runs: Arc::default(),
+        }
+    }
+
+    async fn submit(&self, name: &'static str) -> Result<String, ThingError> {
+        self.group.submit((name, Arc::clone(&self.runs))).await
+    }
+
+    async fn submit_all(&self, names: &[&'static str]) -> Vec<Result<String, ThingError>> {
+        join_all(names.iter().map(|name| self.submit(name))).await
+    }
+
+    fn runs(&self) -> usize {
+        self.runs.load(Ordering::Relaxed)
+    }
+}
+
+async fn database() -> PgPool {
+    let db = TestOutbox::new().await.db;
+    run(&db, THINGS).await;
+    db
+}
+
+fn is_transient(result: &Result<String, ThingError>) -> bool {
+    matches!(result, Err(ThingError::Transaction(error)) if error.is_transient())
+}
+
+#[tokio::test]
+async fn concurrent_requests_share_a_commit_unless_groups_have_one_request() {
+    let db = database().await;
+    let commits = "SELECT count(DISTINCT xmin::text) FROM things";
+    let mut things = Things::new(&db);
+    let results = things.submit_all(&["a", "b", "c"]).await;
+    let results: Vec<_> = results.into_iter().map(Result::unwrap).collect();
+    assert_eq!(results, ["A", "B", "C"]);
+    await_rows(&db, commits, &["1"]).await;
+
+    things.group = things.group.with_groups_of_one();
+    things.submit_all(&["d", "e", "f"]).await;
+    await_rows(&db, commits, &["4"]).await;
+}
+
+#[tokio::test]
+async fn a_refused_request_fails_alone_and_with_its_own_error() {
+    let db = database().await;
+    let things = Things::new(&db);
+
+    let own = things.submit_all(&["a", "refused", "b"]).await;
+    assert!(
+        matches!(own[..], [Ok(_), Err(ThingError::OutOfStock), Ok(_)]),
+        "{own:?}"
+    );
+    for names in [["c", "invalid"], ["d", "deferred"]] {
+        let results = things.submit_all(&names).await;
+        let is_right = matches!(
+            results[..],
+            [Ok(_), Err(ThingError::Transaction(Error::Database(_)))]
+        );
+        assert!(is_right, "{results:?}");
+    }
+    let panics = std::panic::AssertUnwindSafe(things.submit("panics")).catch_unwind();
+    let (healthy, panicked) = tokio::join!(things.submit("e"), panics);
+    assert!(healthy.is_ok() && panicked.is_err(), "{healthy:?}");
+
+    await_rows(&db, NAMES, &["a", "b", "c", "d", "e"]).await;
+    await_rows(&db, "SELECT count(*) FROM outbox_events", &["5"]).await;
+}
+
+#[tokio::test]
+async fn only_the_request_that_needs_a_lock_waits_for_it() {
+    let db = database().await;
+    let things = Things::new(&db);
+    let lock = db.begin_with("BEGIN; INSERT INTO things VALUES ('locked')");
+    let lock = lock.await.unwrap();
+
+    let (locked, ()) = tokio::join!(things.submit("locked"), async {
+        things.submit("free").await.unwrap();
+        // That is far longer than a group may wait.
+        let waits = "SELECT count(*) FROM pg_stat_activity
+                     WHERE datname = current_database() AND wait_event = 'transactionid'
+                       AND query_start < now() - interval '1 second'";
+        await_rows(&db, waits, &["1"]).await;
+        lock.rollback().await.unwrap();
+    });
+
+    assert_eq!(locked.unwrap(), "LOCKED");
+}
+
+#[tokio::test]
+async fn a_caller_that_gives_up_does_not_end_its_group() {
+    let db = database().await;
+    let things = Things::new(&db);
+    let mut impatient = Box::pin(things.submit("impatient"));
+    assert!(poll!(&mut impatient).is_pending());
+
+    let (slow, ()) = tokio::join!(things.submit("slow"), async {
+        await_rows(&db, IS_SLEEPING, &["t"]).await;
+        drop(impatient);
+        run(&db, "INSERT INTO releases DEFAULT VALUES").await;
+    });
+
+    assert_eq!(slow.unwrap(), "SLOW");
+    await_rows(&db, NAMES, &["impatient", "slow"]).await;
+}
+
+#[tokio::test]
+async fn a_group_whose_commit_gets_no_answer_is_not_repeated() {
+    let db = database().await;
+    let url = db.connect_options().to_url_lossy();
+    let (url, proxy) = Proxy::of(url.as_str()).await.unwrap();
+    let things = Things::new(&PgPool::connect(&url).await.unwrap());
+
+    let (results, ()) = tokio::join!(things.submit_all(&["a", "slow"]), async {
+        await_rows(&db, IS_SLEEPING, &["t"]).await;
+        proxy.cut();
+    });
+    run(&db, "INSERT INTO releases DEFAULT VALUES").await;
+
+    assert!(results.iter().all(is_transient), "{results:?}");
+    await_rows(&db, NAMES, &["a", "slow"]).await;
+    assert_eq!(things.runs(), 2);
+}
+
+#[tokio::test]
+async fn a_group_that_has_committed_or_timed_out_is_not_repeated() {
+    let db = database().await;
+    for names in [
+        ["a", "fails-late"],
+        ["b", "panics-late"],
+        ["c", "cancelled"],
+    ] {
+        let things = Things::new(&db);
+        for result in things.submit_all(&names).await {
+            let is_shared = matches!(result, Err(ThingError::Transaction(Error::Group(_))));
+            assert!(is_shared, "{names:?}: {result:?}");
+        }
+        assert_eq!(things.runs(), 2, "{names:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_group_without_a_connection_fails_as_one_and_does_not_queue_again() {
+    let options = database().await.connect_options().as_ref().clone();
+    let db = PgPoolOptions::new()
+        .max_connections(1)
+        .acquire_timeout(Duration::from_secs(5))
+        .connect_lazy_with(options);
+    let _connection = db.acquire().await.unwrap();
+    let things = Things::new(&db);
+
+    let results = things.submit_all(&["a", "b", "c"]).await;
+
+    assert!(results.iter().all(is_transient), "{results:?}");
+    assert_eq!(things.runs(), 3);
+}
