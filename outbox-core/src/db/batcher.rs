@@ -24,6 +24,11 @@ const MAX_QUEUED: usize = 4 * MAX_BATCH;
 /// That is how batches grow with the load, without a timer.
 const MAX_CONCURRENCY: usize = 2;
 
+/// While one batch runs, the next one gathers items until that batch has ended, but at most this long.
+/// If it started at once, a burst would be split into one batch of a few items and one of the rest, and
+/// a small batch costs nearly as much as a large one.
+const MAX_GATHERING: Duration = Duration::from_millis(50);
+
 /// A batch that runs longer than this stops counting towards `MAX_CONCURRENCY`. Otherwise two
 /// batches that hang, for example on a locked row, would hold back every later item.
 const SLOW_BATCH: Duration = Duration::from_millis(250);
@@ -93,6 +98,8 @@ impl<T: Send + 'static, R: Send + 'static, E: Send + Sync + 'static> Batcher<T, 
             while let Ok(slot) = Arc::clone(&slots).acquire_owned().await
                 && let Some(first) = receiver.recv().await
             {
+                // The other slot is free as soon as no batch runs.
+                drop(timeout(MAX_GATHERING, slots.acquire()).await);
                 // Let the callers that are runnable right now submit their items, so that they join
                 // this batch.
                 tokio::task::yield_now().await;
@@ -160,6 +167,22 @@ mod tests {
         });
         let results = join_all((0..20).map(async |item| batcher.submit(item).await.unwrap())).await;
         assert_eq!(results, (0..20).map(|item| (item, 20)).collect::<Vec<_>>());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_items_that_arrive_during_a_batch_form_the_next_one() {
+        let batcher = Batcher::<_, _, ()>::spawn(async |items: Vec<()>| {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            Ok(vec![items.len(); items.len()])
+        });
+        let submit_after = async |millis| {
+            tokio::time::sleep(Duration::from_millis(millis)).await;
+            batcher.submit(()).await.unwrap()
+        };
+        assert_eq!(
+            join_all([0, 5, 10, 15].map(submit_after)).await,
+            [1, 3, 3, 3]
+        );
     }
 
     #[tokio::test]
