@@ -216,7 +216,8 @@ impl Relay {
         let lease = Lease::starting_at(Instant::now(), self.config.lease);
         let filter = self.schedule.filter(include_retries);
         let claim =
-            with_db_timeout(store::claim(db, &self.worker, self.config.lease, &filter)).await?;
+            with_db_timeout(store::claim(db, &self.worker, self.config.lease, &filter)).await;
+        let claim = claim.inspect_err(|_| self.schedule.shrink())?;
         // These events are leased, but their payloads did not fit into memory. Release them, or
         // they would wait until the lease expires.
         if !claim.overflow.is_empty() {

@@ -1,5 +1,5 @@
 //! Decides when the relay claims next, and where in the outbox that claim starts to read. This
-//! module affects only speed, and none of the guarantees.
+//! module affects only when an event is published, and never its order.
 //!
 //! **When.** After a full claim the relay claims again at once, because more events are probably
 //! waiting. Under load the relay *lingers*: it waits a moment, so that more events gather.
@@ -193,6 +193,12 @@ impl PollSchedule {
             LINGER_THRESHOLD.. => Wait::Linger,
             _ => Wait::Idle(state.idle_interval),
         };
+    }
+
+    /// Lets the next claim take a single event, because the last one has failed. A claim of 500 events
+    /// of 8 MiB times out, and the same claim would time out again for ever.
+    pub fn shrink(&self) {
+        lock(&self.state).limit = 1;
     }
 
     /// Notes that a batch has finished, which may have unblocked later events of the batch's

@@ -112,3 +112,30 @@ async fn cdc_does_not_read_an_event_that_is_too_large_and_goes_on_after_it() {
     let read = timeout(WAIT_TIMEOUT, reader.read(10)).await.unwrap();
     assert_eq!(read.unwrap()[0].event.id, next);
 }
+
+#[tokio::test]
+async fn a_claim_that_times_out_makes_the_next_one_smaller() {
+    let outbox = TestOutbox::new().await;
+    for _ in 0..12 {
+        outbox.append(Uuid::now_v7(), 1).await;
+    }
+    // This stands in for gigabytes of payloads, of which only a few can be read in time.
+    let too_slow = "
+        CREATE FUNCTION time_out() RETURNS trigger LANGUAGE plpgsql AS $$
+        BEGIN
+            IF (SELECT count(lease_id) FROM changed) > 4 THEN RAISE query_canceled; END IF;
+            RETURN NULL;
+        END $$;
+        CREATE TRIGGER time_out AFTER UPDATE ON outbox_deliveries REFERENCING NEW TABLE AS changed
+        FOR EACH STATEMENT EXECUTE FUNCTION time_out()";
+    sqlx::raw_sql(too_slow).execute(&outbox.db).await.unwrap();
+    let relay = outbox.relay();
+    relay.run_once().await.unwrap_err();
+
+    eventually(WAIT_TIMEOUT, "all events are published", async || {
+        let result = relay.run_once().await;
+        let left = outbox.count("published_at IS NULL").await;
+        (left == 0).then_some(()).ok_or((left, result))
+    })
+    .await;
+}
