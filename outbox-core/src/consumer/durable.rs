@@ -11,6 +11,7 @@ use async_nats::jetstream::stream::{RetentionPolicy, Stream};
 use sqlx::PgPool;
 use time::OffsetDateTime;
 
+use super::other_filters;
 use super::subscription::{Start, Subscription};
 use crate::config::ConsumerConfig;
 use crate::db::with_db_timeout;
@@ -112,9 +113,13 @@ pub async fn ensure(
             let deliver_policy = start.map_or(DeliverPolicy::All, |start_time| {
                 DeliverPolicy::ByStartTime { start_time }
             });
+            let filter_subject = with_db_timeout(other_filters::widest(db, subscription))
+                .await
+                .map_err(BrokerError::request)?;
             let created = stream
                 .create_consumer_strict(Config {
                     deliver_policy,
+                    filter_subject,
                     ..wanted
                 })
                 .await;

@@ -60,6 +60,16 @@ pub fn must_wait(subscription: &Subscription, filter: &str, known: KnownType) ->
     !subject::covers(&subscription.filter, filter) && known.is_ignored != Some(true)
 }
 
+/// Returns the filter for a new durable consumer, which covers every filter that no operator has
+/// retired. With only this release's filter, the broker would skip the messages of a wider release.
+pub async fn widest(db: &PgPool, subscription: &Subscription) -> sqlx::Result<String> {
+    let others = load(db, &subscription.durable).await?;
+    let wanted = others.iter().filter(|other| !other.is_ignored);
+    Ok(wanted.fold(subscription.filter.clone(), |filter, other| {
+        subject::union(&filter, &other.filter)
+    }))
+}
+
 /// Reads every filter that the subscription has had. Those of running releases come first, because
 /// such a release takes a message at once, and retired filters come last.
 pub async fn load(db: &PgPool, consumer: &str) -> sqlx::Result<Vec<OtherFilter>> {

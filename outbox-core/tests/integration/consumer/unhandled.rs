@@ -301,6 +301,13 @@ async fn after_a_rollback_the_messages_of_a_wider_filter_wait_until_an_operator_
     inbox.await_effects(&["1"]).await;
     publish_and_apply(&["1", "1"]).await;
 
+    // The narrow release creates the durable again, as it does after the broker has lost it.
+    let stream = outbox
+        .jetstream
+        .get_stream(&outbox.name.name)
+        .await
+        .unwrap();
+    stream.delete_consumer("test-service").await.unwrap();
     let old = roll_back_and_publish().await;
     ignore(&inbox, &format!("subject {prefix}.*"))
         .await
