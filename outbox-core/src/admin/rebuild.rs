@@ -252,7 +252,11 @@ async fn read_history(
     Ok(history)
 }
 
-async fn reset(operator: &Operator, tables: &[String], refills: &[Refill<'_>]) -> sqlx::Result<()> {
+async fn reset(
+    operator: &Operator,
+    tables: &[String],
+    refills: &[Refill<'_>],
+) -> Result<(), OperatorError> {
     let mut tx = operator.db.begin().await?;
     // Every handler's transaction writes this table first. So the lock waits for the running
     // handlers and holds new ones back, and none can write to a projection that is half emptied.
@@ -264,23 +268,50 @@ async fn reset(operator: &Operator, tables: &[String], refills: &[Refill<'_>]) -
     sqlx::raw_sql("SET LOCAL row_security = off")
         .execute(&mut *tx)
         .await?;
+    empty(&mut tx, tables).await?;
+    for refill in refills {
+        rewind_inbox(&mut tx, refill).await?;
+        let details = json!({"subscription": refill.subscription, "tables": tables});
+        action::record(operator, &mut tx, "rebuild", refill.events, details).await?;
+    }
+    Ok(tx.commit().await?)
+}
+
+/// Deletes the rows of `tables` until none is left. One run is not enough if a trigger on the first
+/// table keeps sums in the second: it fires when both are empty, and writes a sum of -120, to which the
+/// rebuild would then add 120.
+async fn empty(tx: &mut PgConnection, tables: &[String]) -> Result<(), OperatorError> {
     let mut deletions = Vec::new();
+    let mut rows = Vec::new();
     for (index, table) in tables.iter().enumerate() {
         let quoted: String = sqlx::query_scalar("SELECT $1::regclass::text")
             .bind(table)
             .fetch_one(&mut *tx)
             .await?;
         deletions.push(format!("deletion_{index} AS (DELETE FROM {quoted})"));
+        rows.push(format!("EXISTS (SELECT FROM {quoted})"));
     }
-    // In one statement, the foreign keys between these tables are checked only when all are empty.
-    let sql = format!("WITH {} SELECT", deletions.join(", "));
-    sqlx::query(AssertSqlSafe(sql)).execute(&mut *tx).await?;
-    for refill in refills {
-        rewind_inbox(&mut tx, refill).await?;
-        let details = json!({"subscription": refill.subscription, "tables": tables});
-        action::record(operator, &mut tx, "rebuild", refill.events, details).await?;
+    // In one statement, the foreign keys between these tables are checked only when all are empty. A
+    // deferred trigger must not wait for the commit, where we could no longer see what it writes.
+    let delete = format!(
+        "SET CONSTRAINTS ALL IMMEDIATE; WITH {} SELECT",
+        deletions.join(", ")
+    );
+    let has_rows = format!("SELECT {}", rows.join(" OR "));
+    // Each table's triggers can fill the next table.
+    for _ in tables {
+        sqlx::raw_sql(AssertSqlSafe(&*delete))
+            .execute(&mut *tx)
+            .await?;
+        let has_rows = sqlx::query_scalar::<_, bool>(AssertSqlSafe(&*has_rows));
+        if !has_rows.fetch_one(&mut *tx).await? {
+            return Ok(());
+        }
     }
-    tx.commit().await
+    Err(OperatorError::Refused(format!(
+        "a trigger keeps rows in {}, so the rebuild cannot empty them",
+        tables.join(" or ")
+    )))
 }
 
 async fn rewind_inbox(tx: &mut PgConnection, refill: &Refill<'_>) -> sqlx::Result<()> {

@@ -184,8 +184,7 @@ impl Subscription {
     }
 
     /// Declares that `tables` are a *projection*: the handlers derive these tables from the stream
-    /// alone. `outboxctl rebuild` may then empty the tables, in the given order, and apply every
-    /// event again.
+    /// alone. `outboxctl rebuild` may then empty the tables, and apply every event again.
     ///
     /// Because a rebuild runs the handlers again, the handlers must write no other table and
     /// schedule no timeout, and they cannot append events.

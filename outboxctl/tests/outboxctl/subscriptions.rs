@@ -380,6 +380,34 @@ async fn a_rebuild_follows_partitions_and_empties_a_parent_together_with_its_chi
 }
 
 #[tokio::test]
+async fn a_rebuild_leaves_no_row_that_a_trigger_has_written() {
+    for trigger in [
+        "TRIGGER keep_sum AFTER DELETE ON entries",
+        "CONSTRAINT TRIGGER keep_sum AFTER DELETE ON entries INITIALLY DEFERRED",
+    ] {
+        let (outbox, ctl, _) = two_subscriptions().await;
+        let tables = format!(
+            "CREATE TABLE entries AS SELECT 120 AS amount;
+             CREATE TABLE balances AS TABLE entries;
+             CREATE FUNCTION keep_sum() RETURNS trigger LANGUAGE plpgsql AS
+                 'BEGIN INSERT INTO balances VALUES (-OLD.amount); RETURN NULL; END';
+             CREATE {trigger} FOR EACH ROW EXECUTE FUNCTION keep_sum();
+             UPDATE inbox_subscriptions SET projection_tables = '{{entries, balances}}' WHERE consumer = 'ledger'"
+        );
+        run(&outbox.db, &tables).await;
+        ctl.json(&["rebuild", "ledger", "--yes"]).await;
+        await_rows(&outbox.db, "TABLE entries UNION TABLE balances", &[]).await;
+
+        let endless = "INSERT INTO entries VALUES (1);
+                       CREATE TRIGGER endless AFTER DELETE ON balances FOR EACH ROW EXECUTE FUNCTION keep_sum()";
+        run(&outbox.db, endless).await;
+        let refused = ctl.run(&["rebuild", "ledger", "--yes"]).await;
+        assert_contains(&refused.err, &["a trigger keeps rows"]);
+        await_rows(&outbox.db, "TABLE entries", &["1"]).await;
+    }
+}
+
+#[tokio::test]
 async fn a_retry_shows_its_progress() {
     let (_outbox, ctl, _) = two_subscriptions().await;
 
