@@ -21,7 +21,7 @@ const MIGRATION_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-const SETTINGS: [&str; 3] = [
+const SETTINGS: [&str; 4] = [
     "statement_timeout = '15min'",
     // A change of a table waits for its readers, and all later statements wait for the change. A
     // short timeout unblocks them. But the timeout must be above `deadlock_timeout`, by default one
@@ -29,6 +29,9 @@ const SETTINGS: [&str; 3] = [
     "lock_timeout = '1500ms'",
     // This releases the locks if the network drops the connection.
     "idle_in_transaction_session_timeout = '1min'",
+    // A migration has no tenant, so a policy would hide every row from its `UPDATE`, and the migration
+    // would count as done. With this setting, such a statement fails.
+    "row_security = off",
 ];
 
 const LOCK: &str = "SELECT pg_advisory_xact_lock(hashtext('outbox-core migrations'))";
@@ -162,6 +165,8 @@ async fn run_next(
     }
     let apply = async {
         tx.apply(&all.table_name, next).await?;
+        // Only now, because the migration may have dropped or rebuilt such an index itself.
+        refuse_invalid_index(&mut tx, next).await?;
         // A deferred constraint fails only here.
         Ok(tx.commit().await?)
     };
@@ -260,11 +265,12 @@ async fn refuse_invalid_index(
 /// that drops or rebuilds one must be able to run.
 const SKIPPED_INVALID_INDEX: &str = r#"
     SELECT indexrelid::regclass::text
-    FROM regexp_match(regexp_replace($1, '--[^\n]*', '', 'g'),
-                      'CONCURRENTLY\s+IF\s+NOT\s+EXISTS\s+(?:"([^"]+)"|(\S+))', 'i') AS spelling
+    FROM regexp_matches(regexp_replace($1, '--[^\n]*', '', 'g'),
+                        'INDEX\s+(?:CONCURRENTLY\s+)?IF\s+NOT\s+EXISTS\s+(?:"([^"]+)"|(\S+))', 'gi') AS spelling
     JOIN pg_class ON relname = coalesce(spelling[1], lower(spelling[2]))::name
     JOIN pg_index ON indexrelid = pg_class.oid
-    WHERE NOT indisvalid"#;
+    -- The index of a partitioned table is invalid on purpose, until each partition has its own.
+    WHERE NOT indisvalid AND relkind = 'i'"#;
 
 /// Takes the lock for migrations without a transaction, until the connection closes. Returns false
 /// if another process has that lock.

@@ -183,24 +183,50 @@ async fn three_processes_build_a_valid_index_beside_a_long_transaction() {
 
 #[tokio::test]
 async fn if_not_exists_does_not_accept_an_invalid_index() {
+    for sql in [
+        BUILD_INDEX,
+        "CREATE INDEX IF NOT EXISTS other ON keys (id); create unique index if not exists Orders_Id on orders (id)",
+    ] {
+        let db = database(Postgres::shared().await.unwrap()).await;
+        let duplicates = "CREATE TABLE orders (id int); CREATE TABLE keys (id int); INSERT INTO orders VALUES (1), (1)";
+        run(&db, duplicates).await;
+        run_migrations(&db, &migrator(BUILD_INDEX))
+            .await
+            .unwrap_err();
+        run(&db, "DELETE FROM orders").await;
+        await_rows(&db, INDEX_IS_VALID, &["f"]).await;
+
+        let error = run_migrations(&db, &migrator(sql)).await.unwrap_err();
+
+        assert!(matches!(error, SetupError::Unsupported(_)), "{error:?}");
+        let advice = "DROP INDEX CONCURRENTLY orders_id";
+        assert!(error.to_string().contains(advice), "{error}");
+        await_rows(&db, "SELECT version FROM _sqlx_migrations", &[]).await;
+
+        run(&db, advice).await;
+        run_migrations(&db, &migrator(sql)).await.unwrap();
+        await_rows(&db, INDEX_IS_VALID, &["t"]).await;
+    }
+}
+
+#[tokio::test]
+async fn a_migration_changes_the_rows_of_all_tenants_or_fails() {
     let db = database(Postgres::shared().await.unwrap()).await;
-    let duplicates = "CREATE TABLE orders (id int); INSERT INTO orders VALUES (1), (1)";
-    run(&db, duplicates).await;
-    let migrator = migrator(BUILD_INDEX);
-    run_migrations(&db, &migrator).await.unwrap_err();
-    run(&db, "DELETE FROM orders").await;
-    await_rows(&db, INDEX_IS_VALID, &["f"]).await;
+    let tenants = "
+        CREATE TABLE orders AS SELECT 'acme' AS tenant, '' AS note FROM generate_series(1, 3);
+        ALTER TABLE orders ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY, OWNER TO pg_monitor;
+        CREATE POLICY own_tenant ON orders USING (tenant = current_setting('app.tenant', true))";
+    run(&db, tenants).await;
+    let under_the_policy = "SET LOCAL ROLE pg_monitor; UPDATE orders SET note = 'new'; RESET ROLE";
 
-    let error = run_migrations(&db, &migrator).await.unwrap_err();
+    let error = run_migrations(&db, &migrator(under_the_policy)).await;
 
-    assert!(matches!(error, SetupError::Unsupported(_)), "{error:?}");
-    let advice = "DROP INDEX CONCURRENTLY orders_id";
-    assert!(error.to_string().contains(advice), "{error}");
-    await_rows(&db, "SELECT version FROM _sqlx_migrations", &[]).await;
-
-    run(&db, advice).await;
-    run_migrations(&db, &migrator).await.unwrap();
-    await_rows(&db, INDEX_IS_VALID, &["t"]).await;
+    let error = format!("{:?}", error.unwrap_err());
+    assert!(error.contains("row-level security"), "{error}");
+    let without_force = "SET LOCAL ROLE pg_monitor; ALTER TABLE orders NO FORCE ROW LEVEL SECURITY;
+                         UPDATE orders SET note = 'new'; RESET ROLE";
+    run_migrations(&db, &migrator(without_force)).await.unwrap();
+    await_rows(&db, "SELECT note FROM orders", &["new"; 3]).await;
 }
 
 #[tokio::test]
@@ -211,6 +237,7 @@ async fn an_invalid_index_stops_no_other_migration() {
         "-- no-transaction
          -- Undoes CREATE UNIQUE INDEX CONCURRENTLY IF NOT EXISTS orders_id ON orders (id)
          DROP INDEX CONCURRENTLY IF EXISTS orders_id",
+        "DROP INDEX orders_id; CREATE INDEX IF NOT EXISTS orders_id ON orders (id)",
     ] {
         let db = database(Postgres::shared().await.unwrap()).await;
         let duplicates = "CREATE TABLE orders (id int); INSERT INTO orders VALUES (1), (1)";

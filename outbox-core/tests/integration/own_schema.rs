@@ -54,3 +54,21 @@ async fn an_application_that_follows_the_error_for_a_taken_name_keeps_its_rows()
     await_rows(&usual, "SELECT count(*) FROM outbox.outbox_events", &["1"]).await;
     Ok(())
 }
+
+#[tokio::test]
+async fn an_application_that_migrates_on_the_librarys_pool_does_not_start() -> anyhow::Result<()> {
+    let url = new_database("bank").await?;
+    let folder = private_folder("migrations")?;
+    let table = "CREATE TABLE accounts (balance int)";
+    std::fs::write(folder.path().join("1_accounts.sql"), table)?;
+    let migrations = Migrator::new(folder.path()).await?;
+    let db = connect(&url, &migrations).await?;
+
+    migrations.run(&db).await?;
+
+    let error = outbox_core::migrate(&db).await.unwrap_err().to_string();
+    let cause = "outbox.accounts hides public.accounts";
+    assert!(error.contains(cause), "{error}");
+    run(&db, "DROP TABLE outbox.accounts, outbox._sqlx_migrations").await;
+    Ok(outbox_core::migrate(&db).await?)
+}

@@ -103,7 +103,21 @@ async fn an_unusable_database_is_refused_with_a_reason() {
     let empty = PgPool::connect(&new_database("empty").await.unwrap())
         .await
         .unwrap();
+    // No test runs a server that is too old, so a function of the same name reports its version.
+    let old_version = "
+        CREATE SCHEMA old;
+        CREATE FUNCTION old.current_setting(name text) RETURNS text LANGUAGE sql RETURN
+            CASE name WHEN 'server_version_num' THEN '140012' WHEN 'server_version' THEN '14.12'
+                      ELSE pg_catalog.current_setting(name) END";
+    sqlx::raw_sql(old_version)
+        .execute(&fixture.db)
+        .await
+        .unwrap();
+    let old = PgPool::connect_lazy_with(
+        replication(&fixture.db).options([("search_path", "public,old,pg_catalog")]),
+    );
     for (db, reason) in [
+        (old, "PostgreSQL 14.12, must be 15 or newer"),
         (serializable, "must be read committed"),
         (empty, "the migration 0001 (outbox) has not run"),
     ] {

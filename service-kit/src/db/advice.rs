@@ -46,6 +46,9 @@ fn advice(error: &sqlx::Error) -> Option<&'static str> {
             "42P10" => {
                 "if this database is being restored, wait until the restore has created its keys"
             }
+            "42501" if error.message().contains("row-level security") => {
+                "a migration has no tenant, so give its role BYPASSRLS, or see docs/rare/without-bypassrls.md"
+            }
             "42501" => {
                 "the role that migrates must own the database or its schema, and every other role needs the privileges in grants.sql"
             }
