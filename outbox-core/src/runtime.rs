@@ -319,7 +319,8 @@ impl Runtime {
             }
             let relay = Relay::new(background.clone(), stream.clone(), config.relay)?;
             let local = (!matches!(config.mode, RelayMode::External)).then(|| relay.clone());
-            reconciler.add(StreamCheck::new(background.db.clone(), stream, local));
+            let check = StreamCheck::new(background.db.clone(), stream, local);
+            reconciler.add(check.with_health(background.health.clone()));
             tasks.push(relay_task(relay, config.mode, shutdown.clone()));
         }
 

@@ -7,8 +7,8 @@
 
 use std::error::Error;
 use std::str::FromStr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use async_nats::jetstream::context::{
@@ -33,12 +33,10 @@ pub struct OutboxStream {
     pub(crate) jetstream: JetStream,
     spec: StreamSpec,
     /// The settings with which to create the stream; `None` if this process must not create it.
-    config: Option<StreamConfig>,
+    pub(crate) config: Option<StreamConfig>,
     /// Whether the relay may send atomic batches. Each check of the stream copies the stream's
     /// setting `allow_atomic` here, and a failed batch may turn the flag off until the next check.
     pub(crate) allows_atomic: Arc<AtomicBool>,
-    /// The stream is checked again and again, but the warning about its settings is logged only once.
-    settings_warning: Arc<Once>,
 }
 
 impl OutboxStream {
@@ -66,7 +64,6 @@ impl OutboxStream {
             spec,
             config: None,
             allows_atomic: Arc::default(),
-            settings_warning: Arc::new(Once::new()),
         }
     }
 
@@ -80,16 +77,16 @@ impl OutboxStream {
         &self.broker
     }
 
-    /// Creates the stream if it is missing, and validates the stream's settings. An existing stream
-    /// is never changed.
+    /// Creates the stream if it is missing, validates the stream's settings, and returns the stream.
+    /// This method changes no existing stream.
     ///
     /// # Errors
     /// [`BrokerError::Misconfigured`] if the settings could lose events, [`BrokerError::NoStream`]
     /// if the stream does not exist and must not be created, and [`BrokerError::Request`] if a
     /// request to the broker fails.
-    pub async fn ensure(&self) -> Result<(), BrokerError> {
+    pub async fn ensure(&self) -> Result<stream::Stream, BrokerError> {
         match self.broker.stream(&self.spec.name).await {
-            Ok(stream) => return self.check(&stream),
+            Ok(stream) => return self.check(stream),
             Err(BrokerError::NoStream(_)) => {}
             Err(error) => return Err(error),
         }
@@ -104,14 +101,14 @@ impl OutboxStream {
         match created.map_err(|error| (error.kind(), error)) {
             Ok(stream) => {
                 tracing::info!(stream = self.spec.name, "created the stream");
-                self.check(&stream)
+                self.check(stream)
             }
             // Another instance has created the stream in the meantime, with other settings. Those
             // settings may be good enough, so check them.
             Err((CreateStreamErrorKind::JetStream(cause), _))
                 if cause.error_code() == ErrorCode::STREAM_NAME_EXIST =>
             {
-                self.check(&self.broker.stream(&self.spec.name).await?)
+                self.check(self.broker.stream(&self.spec.name).await?)
             }
             Err((CreateStreamErrorKind::JetStream(cause), _))
                 if cause.error_code() == ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED =>
@@ -155,7 +152,7 @@ impl OutboxStream {
         }
     }
 
-    fn check(&self, stream: &stream::Stream) -> Result<(), BrokerError> {
+    fn check(&self, stream: stream::Stream) -> Result<stream::Stream, BrokerError> {
         let name = &self.spec.name;
         let config = &stream.cached_info().config;
         let misconfigured =
@@ -174,49 +171,7 @@ impl OutboxStream {
                 config.subjects
             )));
         }
-        self.warn_of_lower_settings(stream);
-        Ok(())
-    }
-
-    /// Warns if the stream is below what the settings ask for, because a setting that you raise does
-    /// not change an existing stream.
-    ///
-    /// That is no reason to stop the relay. A service is ready without its relay, so the deploy
-    /// would replace every instance, and then nobody would publish.
-    fn warn_of_lower_settings(&self, stream: &stream::Stream) {
-        let Some(wanted) = &self.config else {
-            return;
-        };
-        let actual = &stream.cached_info().config;
-        let mut flags = Vec::new();
-        if max_age(stream) < wanted.max_age {
-            flags.push(format!("--max-age {:?}", wanted.max_age));
-        }
-        // The broker writes -1 for a stream without a limit.
-        if let Some(max_bytes) = wanted.max_bytes
-            && (1..max_bytes).contains(&actual.max_bytes)
-        {
-            // The CLI refuses a number of bytes from 2 GiB on, and reads "MB" as MiB.
-            let mebibytes = max_bytes.unsigned_abs().div_ceil(1024 * 1024);
-            flags.push(format!("--max-bytes {mebibytes}MB"));
-        }
-        if actual.duplicate_window < wanted.duplicate_window {
-            flags.push(format!("--dupe-window {:?}", wanted.duplicate_window));
-        }
-        if actual.num_replicas < wanted.replicas {
-            flags.push(format!("--replicas {}", wanted.replicas));
-        }
-        if flags.is_empty() {
-            return;
-        }
-        let name = &self.spec.name;
-        self.settings_warning.call_once(|| {
-            tracing::warn!(
-                stream = name,
-                "the stream has lower values than the STREAM_* settings, and is used as it is; raise them with: nats stream edit {name} {}",
-                flags.join(" ")
-            );
-        });
+        Ok(stream)
     }
 
     /// Publishes one message and waits for the stream's ack. Treat the message as published only

@@ -24,11 +24,13 @@ use super::check::{Check, ReconcileError, clear_stale_failures, while_connected}
 use super::holes::HoleCheck;
 use crate::db::{Timestamp, column, execute_indexed, interval, with_db_timeout};
 use crate::nats::broker::BrokerError;
+use crate::nats::settings;
 use crate::nats::stream::{OutboxStream, max_age};
 use crate::nats::wire::EVENT_ID;
 use crate::recovery::incidents::{self, IncidentKind, LostRange};
 use crate::relay::Relay;
 use crate::relay::publish::PUBLISHING;
+use crate::telemetry::health::{Health, error_chain};
 
 /// Creates the service's stream and validates its settings. If this process has a relay, the check
 /// also verifies that the stream still holds what was published.
@@ -38,6 +40,9 @@ pub struct StreamCheck {
     stream: OutboxStream,
     relay: Option<Relay>,
     holes: Mutex<HoleCheck>,
+    health: Health,
+    /// NATS does not answer a user who may not update the stream, so a process asks only once.
+    has_asked_for_max_age: bool,
 }
 
 impl StreamCheck {
@@ -49,7 +54,37 @@ impl StreamCheck {
             stream,
             relay,
             holes: Mutex::default(),
+            health: Health::default(),
+            has_asked_for_max_age: false,
         }
+    }
+
+    /// Makes the check warn in `health` while the stream differs from its settings.
+    pub(crate) fn with_health(self, health: Health) -> Self {
+        Self { health, ..self }
+    }
+
+    /// Raises the stream's `max_age` to the setting, and warns of any difference that remains.
+    async fn follow_settings(&mut self, mut stream: Stream) -> Result<(), ReconcileError> {
+        let Some(wanted) = &self.stream.config else {
+            return Ok(());
+        };
+        if max_age(&stream) < wanted.max_age && !self.has_asked_for_max_age {
+            let (broker, name) = (self.stream.broker(), &self.stream.spec().name);
+            // This stores what has expired under the old age, which would otherwise look purged.
+            report_purge(&self.db, &stream).await?;
+            if let Err(error) = settings::raise_max_age(broker, name, wanted.max_age).await {
+                tracing::info!(
+                    error = error_chain(&error),
+                    "cannot raise the stream's max_age"
+                );
+            }
+            self.has_asked_for_max_age = true;
+            stream = broker.stream(name).await?;
+        }
+        let warning = settings::difference(&stream, wanted);
+        self.health.set_warning("stream", warning.as_deref());
+        Ok(())
     }
 
     /// Requeues the events that the stream has lost, reports a purge, opens the relay's gate, and
@@ -197,14 +232,16 @@ impl Check for StreamCheck {
     }
 
     async fn run_once(&mut self, _database_epoch: &str) -> Result<(), ReconcileError> {
-        while_connected(self.stream.broker(), async {
+        let broker = self.stream.broker().clone();
+        while_connected(&broker, async {
             let result = self.stream.ensure().await;
             // The stream has a setting under which it could lose events, so stop the relay.
             if let (Err(BrokerError::Misconfigured(_)), Some(relay)) = (&result, &self.relay) {
                 relay.publisher.gate.guard();
             }
-            result?;
-            self.verify().await
+            let stream = result?;
+            self.verify().await?;
+            self.follow_settings(stream).await
         })
         .await
     }

@@ -156,8 +156,8 @@ impl RetentionArgs {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Stream")]
 pub struct StreamArgs {
-    /// How long the stream keeps a message. This and the other STREAM_* settings apply when the
-    /// stream is created, so use `nats stream edit` to change an existing stream.
+    /// How long the stream keeps a message. The service raises the age of an existing stream if NATS
+    /// permits that. /health/status shows any other difference from the STREAM_* settings.
     #[arg(long, env, default_value = "7d", value_parser = duration)]
     pub stream_max_age: Duration,
     /// Maximum size of the stream in bytes [default: unlimited].

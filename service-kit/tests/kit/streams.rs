@@ -209,38 +209,66 @@ async fn a_stream_that_becomes_misconfigured_is_refused_at_the_next_connection()
 }
 
 #[tokio::test]
-async fn a_deploy_that_changes_the_stream_settings_publishes_and_warns_of_the_raised_ones() {
+async fn a_deploy_raises_the_streams_age_where_it_may_and_shows_each_other_difference() {
     let raised = [
-        ("STREAM_MAX_AGE", "30d"),
-        ("STREAM_MAX_BYTES", "2000000"),
+        ("STREAM_MAX_AGE", "90d"),
+        ("STREAM_MAX_BYTES", "4000000"),
         ("STREAM_DUPLICATE_WINDOW", "10m"),
         ("STREAM_REPLICAS", "3"),
     ];
-    let advice = "nats stream edit PARCELS --max-age 2592000s --max-bytes 2MB --dupe-window 600s --replicas 3";
     let lowered = [
         ("STREAM_MAX_AGE", "1d"),
         ("STREAM_MAX_BYTES", "500000"),
         ("STREAM_DUPLICATE_WINDOW", "1m"),
-        ("STREAM_REPLICAS", "1"),
     ];
-    let deploys = [(raised, advice, 1), (lowered, "nats stream edit", 0)];
-    join_all(deploys.into_iter().map(async |(settings, text, lines)| {
-        let nats = Nats::start().await.unwrap();
+    let may_not_update = r#"
+        authorization { users: [{user: service, permissions: {publish: {deny: "$JS.API.STREAM.UPDATE.*"}}}] }
+        no_auth_user: service"#;
+    let deploys = [
+        (
+            &raised[..],
+            "",
+            90,
+            "--max-bytes 4MB --dupe-window 600s --replicas 3",
+        ),
+        (&raised[..1], may_not_update, 7, "--max-age 7776000s"),
+        (
+            &lowered,
+            "",
+            7,
+            "--max-age 86400s --max-bytes 1MB --dupe-window 60s",
+        ),
+    ];
+    join_all(deploys.map(async |(settings, permissions, days, flags)| {
+        let nats = Nats::start_with(permissions).await.unwrap();
         let jetstream = nats.jetstream().await.unwrap();
         let config = stream::Config {
-            max_bytes: 1_000_000,
+            max_bytes: 2_000_000,
             ..parcels_stream()
         };
         let before = jetstream.create_stream(config).await.unwrap();
-        let service = start_template(&nats, &[&settings[..], &[LONG_DRAIN]].concat()).await;
+        let service = start_template(&nats, &[settings, &[LONG_DRAIN]].concat()).await;
         service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
         let put = put_parcel(&http_client(), &service.url(""));
         assert_eq!(put.send().await.unwrap().status(), 201);
         the_parcel_is_published(&jetstream).await;
+
+        let cure = format!("nats stream edit PARCELS {flags}");
+        eventually(WAIT_TIMEOUT, &cure, async || {
+            let status = http_client()
+                .get(service.admin_url("/health/status"))
+                .send();
+            let status = status.await.unwrap().text().await.unwrap();
+            status.contains(&cure).then_some(()).ok_or(status)
+        })
+        .await;
         let log = stop_and_read_log(&service).await;
-        assert_eq!(log.matches(text).count(), lines, "{log}");
-        let after = before.get_info().await.unwrap();
-        assert_eq!(after.config, before.cached_info().config);
+        assert_eq!(log.matches(&cure).count(), 1, "{log}");
+        let expected = stream::Config {
+            max_age: Duration::from_hours(days * 24),
+            ..before.cached_info().config.clone()
+        };
+        assert_eq!(before.get_info().await.unwrap().config, expected);
     }))
     .await;
 }

@@ -248,9 +248,7 @@ impl Shop {
 async fn ensure_stream(broker_url: &str, name: &StreamSpec) -> Result<()> {
     let broker = Broker::connect(broker_url, "orders").await?;
     broker.connected().await?;
-    Ok(
-        OutboxStream::new(broker, name.clone(), stream_config(), ACK_TIMEOUT)
-            .ensure()
-            .await?,
-    )
+    let stream = OutboxStream::new(broker, name.clone(), stream_config(), ACK_TIMEOUT);
+    stream.ensure().await?;
+    Ok(())
 }
