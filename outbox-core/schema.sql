@@ -178,7 +178,11 @@ BEGIN
     INSERT INTO outbox_sequences AS stored
     VALUES ($1, $2, 1 + coalesce((
         SELECT aggregate_sequence FROM outbox_events event
-        WHERE (aggregate_type, aggregate_id) = ($1, $2)
+        -- The arguments have the collation of the caller's column, which may conflict with ours.
+        WHERE (aggregate_type, aggregate_id) = ($1 COLLATE "C", $2 COLLATE "C")
+          -- Under SERIALIZABLE this read would lock a page of the index, and the appends to other
+          -- aggregates on that page would fail. The counter alone decides at that level.
+          AND current_setting('transaction_isolation') <> 'serializable'
           -- A change that a restore has lost must still get its old sequence. Otherwise nothing would
           -- stop a new change of the stale row, and no handler could make the lost change again.
           AND NOT EXISTS (SELECT FROM recovered_events WHERE event_id = event.event_id AND resolved_at IS NULL)
@@ -189,6 +193,33 @@ BEGIN
     SET last_sequence = greatest(stored.last_sequence + 1, excluded.last_sequence)
     RETURNING last_sequence INTO assigned;
     RETURN assigned;
+END
+$$;
+
+-- Refuses a row whose version has changed without one event for each new version. Consumers would never
+-- hear of that change, and would wait for the skipped sequence for ever. Use the function in a trigger on
+-- a table with the columns `id` and `version`, and pass the aggregate's type. The trigger must be
+-- deferred, because the library inserts a transaction's events just before its commit:
+--
+--     CREATE CONSTRAINT TRIGGER versions_have_events AFTER INSERT OR UPDATE OF version ON orders
+--     INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION outbox_require_events('order');
+CREATE FUNCTION outbox_require_events() RETURNS trigger
+LANGUAGE plpgsql SET enable_seqscan = off SET jit = off SET search_path = public AS $$
+DECLARE
+    -- An inserted row has no OLD.
+    old_version bigint := coalesce(OLD.version, 0);
+BEGIN
+    IF NEW.version - old_version <> (
+        SELECT count(*) FROM outbox_events
+        WHERE aggregate_type = TG_ARGV[0] AND aggregate_id = NEW.id::text COLLATE "C"
+          AND aggregate_sequence > old_version AND aggregate_sequence <= NEW.version
+    ) THEN
+        RAISE restrict_violation USING
+            MESSAGE = format('%s %s goes from version %s to %s, but that change has no event',
+                             TG_ARGV[0], NEW.id, old_version, NEW.version),
+            HINT = 'Append one event for each new version, in the same transaction.';
+    END IF;
+    RETURN NULL;
 END
 $$;
 

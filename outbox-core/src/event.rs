@@ -6,6 +6,7 @@
 //! - A `WireMessage` is the event as NATS carries it, with the attributes in headers.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -83,7 +84,7 @@ impl AggregateId {
 /// let context = outbox_core::EventContext::new("request-1").with_extension("tenantid", "acme");
 /// assert_eq!(context.extensions["tenantid"], "acme");
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventContext {
     /// Identifies the request. Every log line and event that follows from the request has the same
     /// correlation id, so you can search the logs of all services for that id.
@@ -179,7 +180,7 @@ impl EventContext {
 
 /// An event whose attributes are parsed, but whose payload is still raw JSON. If a test needs one,
 /// call [`testing::envelope`](crate::testing::envelope), and then change the fields that matter.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Envelope {
     /// The event's id, which is the same in every delivery of the event. For a CloudEvent of a
@@ -210,7 +211,7 @@ pub struct Envelope {
 }
 
 /// An event in the form of a NATS message.
-#[derive(Debug, Clone, PartialEq, Eq, FromRow)]
+#[derive(Clone, PartialEq, Eq, FromRow)]
 pub struct WireMessage {
     /// The message's subject, such as `orders.OrderCreated`.
     pub subject: String,
@@ -224,6 +225,41 @@ pub struct WireMessage {
     /// The message's position in the whole stream, which is not the event's sequence within its
     /// aggregate. `None` until the broker has stored the message.
     pub stream_sequence: Option<i64>,
+}
+
+// `#[instrument]` and `?event` write a value's `Debug` form into the log. So these forms leave out the
+// payload, and the headers that another producer may have set, such as a token.
+
+impl fmt::Debug for EventContext {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("EventContext")
+            .field("correlation_id", &self.correlation_id)
+            .field("traceparent", &self.traceparent)
+            .finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for Envelope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Envelope")
+            .field("id", &self.id)
+            .field("source", &self.source)
+            .field("event_type", &self.event_type)
+            .field("version", &self.version)
+            .field("aggregate", &self.aggregate)
+            .field("sequence", &self.sequence)
+            .field("context", &self.context)
+            .finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for WireMessage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WireMessage")
+            .field("subject", &self.subject)
+            .field("stream_sequence", &self.stream_sequence)
+            .finish_non_exhaustive()
+    }
 }
 
 /// The names that identify a service's stream. The producer and its consumers must use the same

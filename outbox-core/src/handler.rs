@@ -26,8 +26,8 @@ use crate::telemetry::health::error_chain;
 /// the whole batch locked, and their events could not take effect alone either.
 const SHARED_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// An event as a handler receives it, with the payload decoded as `E`.
-#[derive(Debug)]
+/// An event as a handler receives it, with the payload decoded as `E`. Its `Debug` form has the
+/// event's ids and type, and no payload.
 pub struct Received<E> {
     /// The event's id, aggregate, sequence and context.
     pub envelope: Arc<Envelope>,
@@ -39,6 +39,14 @@ pub struct Received<E> {
     /// The event's span. `handle` may run in the task of a shared transaction, which belongs to
     /// no single event, so whoever calls `handle` enters this span.
     pub(crate) span: Span,
+}
+
+impl<E> fmt::Debug for Received<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Received")
+            .field("envelope", &self.envelope)
+            .finish_non_exhaustive()
+    }
 }
 
 impl<E> Received<E> {
@@ -155,7 +163,7 @@ pub trait Handler<E: Sync>: Send + Sync + 'static {
     /// A statement that begins late also runs on after the 35 s, until its own 30 s are over. A
     /// deferred trigger has no limit at all, because PostgreSQL applies no `statement_timeout` to a
     /// commit. If such a trigger can be slow, end your handler with
-    /// `SET CONSTRAINTS ALL IMMEDIATE`, which runs the trigger under the timeout.
+    /// `SET CONSTRAINTS its_name IMMEDIATE`, which runs the trigger under the timeout.
     ///
     /// # Errors
     /// The variant of `HandlerError` that you return decides whether the event is retried.

@@ -6,8 +6,8 @@
 //! or event. If you export traces, the line also gets `trace_id`, and your span is a child of the
 //! request's or the event's span.
 //!
-//! - `#[tracing::instrument]` records every argument, so write `skip_all`, and name what you want to
-//!   see with `fields`.
+//! - `#[tracing::instrument]` records every argument. An event shows only its ids and its type there,
+//!   but skip an argument of your own that has a secret, such as a request's body.
 //! - `RUST_LOG` also selects your spans. A span of the level `debug` is exported only within another
 //!   exported span.
 //! - Every span that `RUST_LOG` enables is exported, also that of a dependency. For example, the span

@@ -15,6 +15,7 @@ pub(crate) mod json;
 pub(crate) mod states;
 
 use std::collections::HashSet;
+use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -321,7 +322,6 @@ fn single_event_connections(connections: u32) -> Bulkhead {
 ///     Ok(())
 /// }
 /// ```
-#[derive(Debug)]
 pub struct Transaction {
     inner: PgTransaction<'static>,
     writer: Writer,
@@ -350,8 +350,9 @@ impl Transaction {
     ///
     /// Raise that version only together with an event. This method does not notice a skipped
     /// number, but consumers wait for it for ever: if order 42 reaches version 3 without an event,
-    /// event 4 never takes effect. If other code raises the version too, use
-    /// [`append_next`](Self::append_next) from the aggregate's first event on.
+    /// event 4 never takes effect. So give your table a trigger with the SQL function
+    /// `outbox_require_events`, as the library's `schema.sql` shows. If other code raises the version
+    /// too, use [`append_next`](Self::append_next) from the aggregate's first event on.
     ///
     /// The event stays in memory until the commit, so a rollback to a savepoint does not remove the
     /// event.
@@ -514,6 +515,13 @@ impl Transaction {
     }
 }
 
+/// Leaves the appended events out, because `#[instrument]` would write their payloads into the log.
+impl fmt::Debug for Transaction {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Transaction").finish_non_exhaustive()
+    }
+}
+
 impl Deref for Transaction {
     type Target = PgConnection;
 
@@ -571,6 +579,10 @@ pub async fn append<E: DomainEvent + Serialize>(
 
 /// Does the same as [`Transaction::append_next`], in a sqlx transaction that you have begun
 /// yourself. What [`append`] says about the relay and about restarts holds here too.
+///
+/// Under `SERIALIZABLE`, this function does not look for sequences that you have passed to [`append`].
+/// If you change to it from that function, first store your rows' versions, as
+/// `docs/existing-rows.md` shows.
 pub async fn append_next<E: DomainEvent + Serialize>(
     tx: &mut PgTransaction<'_>,
     key: impl ToString,
@@ -606,7 +618,6 @@ async fn next_sequence<E: DomainEvent + Serialize>(
         .await?)
 }
 
-#[derive(Debug)]
 pub(crate) struct NewEvent {
     pub id: Uuid,
     pub id_seed: Option<Uuid>,

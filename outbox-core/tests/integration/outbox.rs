@@ -2,12 +2,15 @@
 
 use std::time::Duration;
 
-use outbox_core::{AggregateId, Error, EventContext, HandlerError, Outbox, WriteRefusal, append};
+use outbox_core::{
+    AggregateId, Error, EventContext, HandlerError, Outbox, Received, WriteRefusal, append,
+    append_next,
+};
 use serde_json::json;
 use sqlx::ConnectOptions;
 use sqlx::postgres::PgPoolOptions;
 use test_support::things::{TestOutbox, ThingHappened, WAIT_TIMEOUT, context, drain, run};
-use test_support::{Proxy, eventually};
+use test_support::{Proxy, await_rows, eventually};
 use uuid::Uuid;
 
 #[tokio::test]
@@ -416,4 +419,68 @@ async fn a_dry_run_fails_where_the_commit_would_and_stores_nothing() {
     let not_new = dry_run(1, 2).await;
     assert!(matches!(not_new, Err(Error::NotNew)), "{not_new:?}");
     assert_eq!(fixture.count("true").await, 0);
+}
+
+#[tokio::test]
+async fn serializable_transactions_on_different_aggregates_do_not_conflict() {
+    let db = TestOutbox::new().await.db;
+    let event = ThingHappened(json!({}));
+    for _ in ["first event", "second event"] {
+        let mut transactions = Vec::new();
+        for key in 0..4 {
+            let begin = db.begin_with("BEGIN ISOLATION LEVEL SERIALIZABLE");
+            let mut tx = begin.await.unwrap();
+            // Only transactions that overlap can conflict, so all take their sequence first.
+            let next = sqlx::query("SELECT outbox_next_sequence('other', $1::text)").bind(key);
+            next.execute(&mut *tx).await.unwrap();
+            transactions.push((key, tx));
+        }
+        for (key, tx) in &mut transactions {
+            append_next(tx, *key, &event, &context()).await.unwrap();
+        }
+        for (_, tx) in transactions {
+            tx.commit().await.unwrap();
+        }
+    }
+    let events = "SELECT aggregate_sequence, count(*) FROM outbox_events GROUP BY 1 ORDER BY 1";
+    await_rows(&db, events, &["1,4", "2,4"]).await;
+}
+
+#[tokio::test]
+async fn a_key_may_have_any_collation() {
+    let db = TestOutbox::new().await.db;
+    let products = "
+        CREATE TABLE products (id text COLLATE ucs_basic, version bigint);
+        CREATE CONSTRAINT TRIGGER has_events AFTER INSERT OR UPDATE OF version ON products
+        INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION outbox_require_events('product');
+        INSERT INTO products VALUES ('A-1', 2);
+        SELECT outbox_append('product', id, NULL, 'Changed', '{}') FROM products, generate_series(1, 2)";
+
+    run(&db, products).await;
+
+    let sequences = "SELECT aggregate_sequence FROM outbox_events ORDER BY 1";
+    await_rows(&db, sequences, &["1", "2"]).await;
+}
+
+#[tokio::test]
+async fn no_debug_form_shows_a_payload_or_a_foreign_header() {
+    let fixture = TestOutbox::new().await;
+    let event = ThingHappened(json!({"token": "secret"}));
+    let context = context().with_extension("authtoken", "secret");
+    let mut tx = Outbox::new(fixture.db.clone())
+        .begin(&context)
+        .await
+        .unwrap();
+    let id = tx.append(42, 1, &event).unwrap();
+    let transaction = format!("{tx:?}");
+    tx.commit().await.unwrap();
+    drain(&fixture.relay()).await;
+
+    let received = Received::new(fixture.published().await.remove(0).into(), event);
+    let messages = fixture.messages().await;
+    let text = format!("{transaction} {context:?} {received:?} {messages:?}");
+
+    assert!(!text.contains("secret"), "{text}");
+    let has_ids = text.contains(&id.to_string()) && text.contains("ThingHappened");
+    assert!(has_ids, "{text}");
 }
