@@ -14,8 +14,9 @@ use crate::output::Output;
 /// Remove old published events, as retention does.
 #[derive(clap::Args)]
 pub struct PurgeArgs {
-    /// Remove only events that were published at least this long ago.
-    #[arg(long, env = "OUTBOX_RETENTION", value_name = "AGE", default_value = "14d", value_parser = duration)]
+    /// Remove only events that were published at least this long ago. The age has no default, because the
+    /// service may keep its events for years.
+    #[arg(long, env = "OUTBOX_RETENTION", value_name = "AGE", value_parser = duration)]
     older_than: Duration,
     #[command(flatten)]
     confirm: Confirm,

@@ -36,6 +36,7 @@ async fn bad_arguments_are_one_line_and_exit_code_2() {
         &["replay", id, "--rate", "0"],
         &["replay", id, "--type", "ThingHappened"],
         &["purge", "--older-than", "7"],
+        &["purge", "--yes"],
         &["dead-letters"],
         &["dead-letters", "retry"],
         &["dead-letters", "discard", "--yes"],

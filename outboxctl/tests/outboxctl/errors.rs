@@ -45,8 +45,8 @@ async fn a_mistyped_argument_gets_a_hint() {
 async fn an_unreachable_server_is_named_with_its_setting() {
     program("outboxctl").await.unwrap(); // may build it
     let started_at = Instant::now();
-    for command in ["status", "list", "purge"] {
-        let output = run_without_servers(&[command]).await;
+    for command in [&["status"][..], &["list"], &["purge", "--older-than=14d"]] {
+        let output = run_without_servers(command).await;
         let line = "outboxctl: DATABASE_URL: database nothing at 127.0.0.1:1: ";
         assert!(
             output.code == 1 && output.err.starts_with(line) && output.err.contains("refused"),
@@ -95,7 +95,7 @@ async fn a_database_without_an_outbox_gets_a_specific_error() {
         &["show", &id],
         &["requeue", "--all-failed"],
         &["release", "worker"],
-        &["purge", "--yes"],
+        &["purge", "--older-than=14d", "--yes"],
         &["dead-letters", "list"],
         &["republish"],
     ] {

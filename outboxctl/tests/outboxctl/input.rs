@@ -196,7 +196,8 @@ async fn a_blank_name_gives_way_to_the_user_name() {
     let (_outbox, ctl) = published_outbox(1).await;
     let ctl = ctl.with_setting("USER", "bob");
     for (typed, recorded) in [("   ", "bob"), (" carol ", "carol")] {
-        ctl.json(&["purge", "--yes", "--operator", typed]).await;
+        ctl.json(&["purge", "--older-than=14d", "--yes", "--operator", typed])
+            .await;
         assert_eq!(ctl.last_action().await.0, recorded);
     }
 }

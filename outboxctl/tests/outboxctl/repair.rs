@@ -227,7 +227,7 @@ async fn purge_removes_only_old_published_events() {
         String::from_utf8_lossy(&longer.stdout).contains("\"events\": 0"),
         "{longer:?}"
     );
-    let (dry, applied) = ctl.dry_run_then_apply(&["purge"]).await;
+    let (dry, applied) = ctl.dry_run_then_apply(&["purge", "--older-than=14d"]).await;
     assert_eq!(dry["result"]["impact"]["events"], 1400);
     assert_eq!(applied["result"]["removed"], 1400);
     assert_eq!(
@@ -268,7 +268,7 @@ async fn operators_release_and_purge_concurrently_with_retention_and_a_relay() {
     let stop = CancellationToken::new();
     let relay = tokio::spawn(outbox.quick_relay().run(stop.clone()));
 
-    let purge = ["purge", "--yes", "--json"];
+    let purge = ["purge", "--older-than=14d", "--yes", "--json"];
     let release = ["release", "frozen", "--yes", "--json"];
     let retention = Retention::new(outbox.db.clone(), &RetentionConfig::default());
     let (first, second, third, fourth, cleaned) = futures::join!(
