@@ -115,7 +115,7 @@ async fn start(service: Service, config: Config) -> Result<ExitCode, StartError>
             handlers(settlement(state), &limits)
         })
         .with_routes(http::routes)
-        .with_routes(move |state| webhook::routes(state, guard))
+        .with_public_routes(move |state| webhook::routes(state, guard))
         .with_readiness_probe(|state| probe::run(state.outbox))
         .serve(config.service)
         .await

@@ -38,8 +38,7 @@ impl Routes {
         }
         let document = documents.into_iter().reduce(OpenApi::merge_from);
         let documentation = documentation(document.unwrap_or_default(), needs_token);
-        // Of two default fallbacks, `merge` keeps the second, which has the layers of your routes.
-        routes.protected = documentation.merge(routes.protected);
+        routes.public = documentation.merge(routes.public);
         routes
     }
 }

@@ -14,6 +14,7 @@ use serde::Serialize;
 use service_kit::config::{RelaySetting, ServiceConfig};
 use service_kit::http::Problem;
 use service_kit::{AppState, Service};
+use test_support::issuer::Issuer;
 use test_support::{Nats, eventually, free_port, http_client, new_database};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use utoipa_axum::router::OpenApiRouter;
@@ -91,6 +92,10 @@ async fn config(nats: &Nats) -> (ServiceConfig, String, String) {
 }
 
 async fn config_at(nats: &Nats, http: &str) -> (ServiceConfig, String, String) {
+    config_with(nats, http, &[]).await
+}
+
+async fn config_with(nats: &Nats, http: &str, more: &[String]) -> (ServiceConfig, String, String) {
     let database = new_database("shapes").await.unwrap();
     let admin = format!("127.0.0.1:{}", free_port());
     let flags = [
@@ -102,12 +107,12 @@ async fn config_at(nats: &Nats, http: &str) -> (ServiceConfig, String, String) {
         "--http-addr",
         http,
     ];
-    let config =
-        Config::parse_from(
-            flags
-                .into_iter()
-                .chain(["--admin-addr", &admin, "--rust-log", "off"]),
-        );
+    let config = Config::parse_from(
+        flags
+            .into_iter()
+            .chain(["--admin-addr", &admin, "--rust-log", "off"])
+            .chain(more.iter().map(String::as_str)),
+    );
     (
         config.service,
         format!("http://{http}"),
@@ -318,6 +323,38 @@ async fn a_second_call_of_with_routes_adds_its_routes() {
             let response = http_client().post(format!("{http}{path}")).send().await;
             assert_eq!(response.unwrap().status(), 200, "{path}");
         }
+    };
+    tokio::select! {
+        ended = service.serve(config) => panic!("the service has ended: {ended:?}"),
+        () = check => {}
+    }
+}
+
+#[tokio::test]
+async fn no_route_is_public_because_of_its_path() {
+    const PATHS: [&str; 3] = ["/webhooks/endpoints", "/docs", "/openapi.json"];
+    let nats = Nats::start().await.unwrap();
+    let issuer = Issuer::start();
+    let flags = issuer
+        .settings()
+        .map(|(name, value)| format!("--{}={value}", name.to_lowercase().replace('_', "-")));
+    let (config, http, admin) =
+        config_with(&nats, &format!("127.0.0.1:{}", free_port()), &flags).await;
+    let routes = PATHS.iter().fold(OpenApiRouter::new(), |routes, path| {
+        routes.route(path, post(async || ()))
+    });
+    let service = publisher("notes", stream("NOTES")).with_routes(|_| routes);
+    let check = async {
+        wait_until_ready(&admin).await;
+        for path in PATHS {
+            let response = http_client().post(format!("{http}{path}")).send().await;
+            assert_eq!(response.unwrap().status(), 401, "{path}");
+        }
+        let document = http_client()
+            .get(format!("{http}/openapi.json"))
+            .send()
+            .await;
+        assert_eq!(document.unwrap().status(), 200);
     };
     tokio::select! {
         ended = service.serve(config) => panic!("the service has ended: {ended:?}"),

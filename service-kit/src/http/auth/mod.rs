@@ -7,7 +7,7 @@ mod tests;
 use std::fmt;
 use std::sync::Arc;
 
-use axum::extract::{FromRequestParts, MatchedPath, OptionalFromRequestParts, Request, State};
+use axum::extract::{FromRequestParts, OptionalFromRequestParts, Request, State};
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
@@ -124,20 +124,11 @@ pub struct PublicRoute;
 #[derive(Clone)]
 struct Unverified(Problem);
 
-/// Protects every route except the public ones, the API documentation and those below `/webhooks/`.
-/// The sender of a webhook has no token, so its handler must verify a signature instead.
+/// Protects every route except the public ones.
 pub async fn authenticate(
     State(issuer): State<Option<Arc<Issuer>>>,
     mut request: Request,
 ) -> Result<Request, Problem> {
-    let route = request.extensions().get().map_or("", MatchedPath::as_str);
-    if matches!(
-        route,
-        "/openapi.json" | "/docs" | "/docs/" | "/docs/{*rest}"
-    ) || route.starts_with("/webhooks/")
-    {
-        return Ok(request);
-    }
     let caller = match issuer {
         Some(issuer) => identify(&issuer, request.headers()).await,
         None => Ok(Caller::new(None)),
