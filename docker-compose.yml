@@ -25,7 +25,11 @@ x-settings: &settings
   ADMIN_ADDR: 0.0.0.0:9080
   ALLOW_ANONYMOUS: "true" # the ports are published on loopback only; for real data, set OIDC_ISSUER instead
   RELAY: ${RELAY:-embedded}
-  RUST_LOG: # passed on only if your shell or your .env file sets it
+  # A name without a value is passed on only if your shell or your .env file sets it.
+  OIDC_ISSUER: # wins over ALLOW_ANONYMOUS
+  OIDC_AUDIENCE:
+  OIDC_JWKS_URL:
+  RUST_LOG:
   SHUTDOWN_DRAIN: 3s # more than the interval of the probe
   OTEL_EXPORTER_OTLP_ENDPOINT: ${OTEL_EXPORTER_OTLP_ENDPOINT:-} # empty: no spans
   # A proxy of your Docker client cannot reach other containers, so plain HTTP goes around it. HTTPS still uses it.
@@ -65,11 +69,6 @@ services:
     # requests times out before the pool has filled. After you have changed or removed the setting, the next start sets each
     # service's password again, to the one that the container `databases` has below. So write a real password there too.
     #
-    # Each service also gets a role for RELAY=cdc, which can copy the whole server and keeps the password `reader-secret`. So before
-    # the server gets real data, run `ALTER ROLE order_service_reader NOLOGIN`, and the same for payment_service_reader and for
-    # each service that you add. If you need RELAY=cdc, give the role a real password instead, and write that password into
-    # REPLICATION_URL.
-    #
     # The superuser's password is public too, so write a real one into POSTGRES_PASSWORD, and into PGPASSWORD of the container
     # `databases`. POSTGRES_PASSWORD applies only to an empty volume, so on an existing one, also run
     # `SET scram_iterations = 4096; ALTER ROLE postgres PASSWORD '…'`.
@@ -91,6 +90,7 @@ services:
       PGHOST: postgres
       PGUSER: postgres
       PGPASSWORD: postgres
+      RELAYS: ${RELAY:-} ${SEPARATE_RELAY:-} # only with cdc may the roles for replication log in: see docs/cdc.md
       # One line for each service:
       DATABASE_URL_ORDER: postgres://order_service:order-secret@postgres/orders
       DATABASE_URL_PAYMENT: postgres://payment_service:payment-secret@postgres/payments
@@ -148,7 +148,6 @@ services:
       REPLICATION_URL: postgres://payment_service_reader:reader-secret@postgres/payments # for RELAY=cdc
       NATS_URL: nats://payment-service:payment-secret@nats
       PAYMENT_GATEWAY_URL: ${PAYMENT_GATEWAY_URL:-sandbox} # moves no money
-      # A name without a value is passed on only if your shell or your .env file sets it.
       GATEWAY_API_KEY:
       GATEWAY_WEBHOOK_SECRET:
       GATEWAY_TIMEOUT:

@@ -16,9 +16,10 @@ WHERE NOT EXISTS (SELECT FROM pg_database WHERE datname = :'database') \gexec
 REVOKE CONNECT, TEMPORARY ON DATABASE :"database", postgres FROM PUBLIC;
 
 -- Reads the write-ahead log of this database for relays with RELAY=cdc. It has no table privileges,
--- but REPLICATION lets it copy the whole server, and its password is public. docker-compose.yml says
--- how to close this login before the server gets real data.
+-- but REPLICATION lets it copy the whole server, and its password is public. So each start closes its
+-- login, unless a relay needs it.
 \set reader :role _reader
-SELECT format('CREATE ROLE %I LOGIN REPLICATION PASSWORD ''reader-secret''', :'reader')
+SELECT format('CREATE ROLE %I REPLICATION PASSWORD ''reader-secret''', :'reader')
 WHERE NOT EXISTS (SELECT FROM pg_roles WHERE rolname = :'reader') \gexec
+ALTER ROLE :"reader" :reader_login;
 GRANT CONNECT ON DATABASE :"database" TO :"reader";

@@ -9,6 +9,8 @@ metadata:
     # Change the value if your Traefik's entry point for HTTPS has another name. Another controller ignores the line, so
     # give that controller its own setting for "only HTTPS".
     traefik.ingress.kubernetes.io/router.entrypoints: websecure
+    # `spec.tls` only names the certificate. Without this line, Traefik uses TLS only if its entry point says so.
+    traefik.ingress.kubernetes.io/router.tls: "true"
 spec:
   ingressClassName: traefik
   tls: [{ hosts: [shop.example], secretName: shop-tls }]

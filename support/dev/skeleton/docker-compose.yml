@@ -25,7 +25,11 @@ x-settings: &settings
   ALLOW_ANONYMOUS: "true" # set OIDC_ISSUER instead before you publish a port beyond 127.0.0.1
   ADMIN_ADDR: 0.0.0.0:9080
   RELAY: ${RELAY:-embedded}
-  RUST_LOG: # passed on only if your shell or your .env file sets it
+  # A name without a value is passed on only if your shell or your .env file sets it.
+  OIDC_ISSUER: # wins over ALLOW_ANONYMOUS
+  OIDC_AUDIENCE:
+  OIDC_JWKS_URL:
+  RUST_LOG:
   SHUTDOWN_DRAIN: 3s # more than the interval of the probe
   OTEL_EXPORTER_OTLP_ENDPOINT: ${OTEL_EXPORTER_OTLP_ENDPOINT:-} # empty: no spans
   # A proxy of your Docker client cannot reach other containers, so plain HTTP goes around it. HTTPS still uses it.
@@ -63,10 +67,6 @@ services:
     # requests times out before the pool has filled. After you have changed or removed the setting, the next start sets each
     # service's password again, to the one that the container `databases` has below. So write a real password there too.
     #
-    # Each service also gets a role for RELAY=cdc, which can copy the whole server and keeps the password `reader-secret`. So before
-    # the server gets real data, run a statement such as `ALTER ROLE booking_service_reader NOLOGIN` for each service, also for one
-    # that you add later. If you need RELAY=cdc, give the role a real password instead, and write that password into REPLICATION_URL.
-    #
     # The superuser's password is public too, so write a real one into POSTGRES_PASSWORD, and into PGPASSWORD of the container
     # `databases`. POSTGRES_PASSWORD applies only to an empty volume, so on an existing one, also run
     # `SET scram_iterations = 4096; ALTER ROLE postgres PASSWORD '…'`.
@@ -88,6 +88,7 @@ services:
       PGHOST: postgres
       PGUSER: postgres
       PGPASSWORD: postgres
+      RELAYS: ${RELAY:-} ${SEPARATE_RELAY:-} # only with cdc may the roles for replication log in: see docs/cdc.md
       # One line for each service:
     volumes:
       - ./deploy/postgres:/databases:ro,z # with SELinux, a container can read only the mounts that have `z`

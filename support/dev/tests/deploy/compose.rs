@@ -1,6 +1,6 @@
 //! What `.ci/docker` cannot find out by running the compose files.
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use test_support::{Postgres, workspace};
 use tokio::process::Command;
 
@@ -22,53 +22,68 @@ fn every_bind_mount_has_a_label_for_selinux() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs psql, and returns its error message if it fails.
-async fn psql(url: &str, arguments: &[&str]) -> anyhow::Result<()> {
-    let output = Command::new("psql")
-        .current_dir(workspace())
-        .args([url, "--no-psqlrc", "--set=ON_ERROR_STOP=1"])
-        .args(arguments)
-        .output()
-        .await?;
-    ensure!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
+/// Compose gives a container only the variables that its file names.
+#[test]
+fn the_issuer_and_the_mode_of_the_relays_reach_the_containers() -> anyhow::Result<()> {
+    for path in [
+        "docker-compose.yml",
+        "support/dev/skeleton/docker-compose.yml",
+    ] {
+        let text = std::fs::read_to_string(workspace().join(path))?;
+        let lines: Vec<_> = text
+            .lines()
+            .filter_map(|line| line.split(" #").next())
+            .map(str::trim)
+            .collect();
+        for line in [
+            "OIDC_ISSUER:",
+            "OIDC_AUDIENCE:",
+            "OIDC_JWKS_URL:",
+            "RELAYS: ${RELAY:-} ${SEPARATE_RELAY:-}",
+        ] {
+            assert!(lines.contains(&line), "{path} lacks {line}");
+        }
+    }
+    Ok(())
+}
+
+/// Returns the error message of `command` if it fails.
+async fn run(command: &mut Command) -> anyhow::Result<()> {
+    let output = command.current_dir(workspace()).output().await?;
+    let error = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{error}");
     Ok(())
 }
 
 #[tokio::test]
 #[ignore = "needs psql"]
-async fn the_public_password_for_cdc_stays_closed_after_the_next_start() -> anyhow::Result<()> {
+async fn the_public_password_for_cdc_works_only_while_a_relay_needs_it() -> anyhow::Result<()> {
     let postgres = Postgres::start().await?;
-    let admin = postgres.url("postgres");
-    let create = [
-        "--file=deploy/postgres/service.sql",
-        "--set=role=order_service",
-        "--set=password=real",
-        "--set=database=orders",
-    ];
+    let create = std::fs::read_to_string(workspace().join("deploy/postgres/create.sh"))?
+        .replace("/databases/", "deploy/postgres/")
+        .replace("psql ", &format!("psql '{}' ", postgres.url("postgres")));
     let reader = format!(
         "postgres://order_service_reader:reader-secret@{}/orders?replication=database",
         postgres.address()
     );
-    let attack = async || psql(&reader, &["--command=IDENTIFY_SYSTEM"]).await;
-    psql(&admin, &create).await?;
-    attack().await?;
+    for (relays, may_log_in) in [
+        (" ", false),
+        ("cdc ", true),
+        ("embedded ", false),
+        ("off cdc", true),
+    ] {
+        let url = "postgres://order_service:real@postgres/orders";
+        let settings = [("DATABASE_URL_ORDER", url), ("RELAYS", relays)];
+        run(Command::new("sh").args(["-c", &create]).envs(settings)).await?;
 
-    let compose = std::fs::read_to_string(workspace().join("docker-compose.yml"))?;
-    let statement = compose
-        .split('`')
-        .find(|span| span.starts_with("ALTER ROLE"));
-    let statement = statement.context("the compose file says how to close the login")?;
-    psql(&admin, &["--command", statement]).await?;
-    psql(&admin, &create).await?;
-
-    let refusal = attack().await.err().context("the reader has logged in")?;
-    assert!(
-        refusal.to_string().contains("is not permitted to log in"),
-        "{refusal}"
-    );
+        let copy = [&reader, "--no-psqlrc", "--command=IDENTIFY_SYSTEM"];
+        match run(Command::new("psql").args(copy)).await {
+            Ok(()) => assert!(may_log_in, "{relays}"),
+            Err(error) => {
+                let is_closed = error.to_string().contains("is not permitted to log in");
+                assert!(is_closed && !may_log_in, "{relays}: {error}");
+            }
+        }
+    }
     Ok(())
 }
