@@ -52,8 +52,6 @@ CREATE INDEX orders_newest_by_status ON orders (status, created_at DESC, id DESC
 -- Each event has a version of its own, so a change under the same version has no event, and the
 -- trigger refuses it. If other services act on columns of your own tables, guard those in the same way.
 --
--- The trigger stops a mistake, and not a person who is determined: docs/rare/rare-losses.md says
--- what it misses.
 -- A transaction that must correct an order without an event, as src/repair.rs does after a restore,
 -- says so with SET LOCAL orders.allow_change_without_event = on.
 CREATE FUNCTION refuse_change_without_event() RETURNS trigger LANGUAGE plpgsql AS $$
@@ -72,6 +70,13 @@ END $$;
 -- The service raises the version with each change, so its changes do not even call the function.
 CREATE TRIGGER refuse_change_without_event BEFORE UPDATE ON orders
 FOR EACH ROW WHEN (NEW.version = OLD.version) EXECUTE FUNCTION refuse_change_without_event();
+
+-- A new version proves nothing by itself, because a command can forget its `append`. So at the commit,
+-- this trigger looks each new version up in the outbox.
+CREATE CONSTRAINT TRIGGER orders_versions_have_events AFTER INSERT OR UPDATE OF version ON orders
+DEFERRABLE INITIALLY DEFERRED FOR EACH ROW
+WHEN (current_setting('orders.allow_change_without_event', true) IS DISTINCT FROM 'on')
+EXECUTE FUNCTION outbox_require_events('order');
 
 -- The first request with each Idempotency-Key. The key commits together with its order, so a client
 -- that repeats POST /orders gets that order back, and places no second one. OrderCreated carries the

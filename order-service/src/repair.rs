@@ -42,6 +42,11 @@ impl Repairer for OrderRepairer {
 
     async fn repair(&self, tx: &mut Transaction, event: &Envelope) -> Result<(), BoxError> {
         let time = event.appended_at().ok_or("the event has no time")?;
+        // The table refuses a change without a new event, but these changes have had their events, and
+        // an operator may have set a version by hand already. schema.sql explains that rule.
+        sqlx::query!("SET LOCAL orders.allow_change_without_event = on")
+            .execute(&mut **tx)
+            .await?;
         let status = match event.event_type.as_str() {
             OrderCreated::TYPE => {
                 let created = event.payload(OrderCreated::VERSION)?;
@@ -61,11 +66,6 @@ impl Repairer for OrderRepairer {
         let mut order = store::lock(tx, id).await?.ok_or(missing)?;
         order.status = status;
         order.version = event.sequence;
-        // The table refuses a new status under the same version, and an operator who began to repair
-        // the order by hand may have set the version already. schema.sql explains that rule.
-        sqlx::query!("SET LOCAL orders.allow_change_without_event = on")
-            .execute(&mut **tx)
-            .await?;
         store::update(tx, &order).await?;
         sqlx::query!("UPDATE orders SET updated_at = $2 WHERE id = $1", id, time)
             .execute(&mut **tx)

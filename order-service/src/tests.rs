@@ -159,6 +159,38 @@ async fn update_by_hand(db: &PgPool, id: Uuid, change: &str) -> sqlx::Result<()>
     Ok(())
 }
 
+/// Does the same, but lifts the rule that each change has an event.
+async fn correct_by_hand(db: &PgPool, id: Uuid, change: &str) {
+    let correction = format!(
+        "SET LOCAL orders.allow_change_without_event = on; UPDATE orders SET {change} WHERE id = '{id}'"
+    );
+    sqlx::raw_sql(AssertSqlSafe(correction))
+        .execute(db)
+        .await
+        .unwrap();
+}
+
+#[tokio::test]
+async fn a_command_that_forgets_its_event_cannot_commit() {
+    let db = database().await;
+    let outbox = Outbox::new(db.clone());
+    let (placed, forgotten) = (request(100), request(100));
+    place(&db, &placed).await.unwrap();
+
+    let mut insert = outbox.begin_new(&forgotten.context).await.unwrap();
+    store::insert(&mut insert, &[forgotten]).await.unwrap();
+    let mut cancel = outbox.begin(&placed.context).await.unwrap();
+    let mut order = store::lock(&mut cancel, placed.id).await.unwrap().unwrap();
+    order.cancel().unwrap();
+    store::update(&mut cancel, &order).await.unwrap();
+
+    for tx in [insert, cancel] {
+        let error = format!("{:?}", tx.commit().await.unwrap_err());
+        assert!(error.contains("has no event"), "{error}");
+    }
+    await_rows(&db, "SELECT status, version FROM orders", &["pending,1"]).await;
+}
+
 #[tokio::test]
 async fn the_database_refuses_a_change_that_has_no_event() {
     let db = database().await;
@@ -172,13 +204,22 @@ async fn the_database_refuses_a_change_that_has_no_event() {
     ] {
         let request = request(100);
         place(&db, &request).await.unwrap();
-        let start = format!("status = '{status}', version = 2");
-        update_by_hand(&db, request.id, &start).await.unwrap();
+        correct_by_hand(
+            &db,
+            request.id,
+            &format!("status = '{status}', version = 2"),
+        )
+        .await;
 
         let error = update_by_hand(&db, request.id, change).await.unwrap_err();
 
         for text in ["has no event", "order-service cancel"] {
             assert!(error.to_string().contains(text), "{change}: {error}");
+        }
+        for version in ["version + 1", "version - 1"] {
+            let change = format!("{change}, version = {version}");
+            let error = update_by_hand(&db, request.id, &change).await.unwrap_err();
+            assert!(error.to_string().contains("has no event"), "{error}");
         }
         // Other columns may change, for example to erase personal data.
         let erase = "customer_id = gen_random_uuid()";
@@ -282,7 +323,7 @@ async fn the_repairer_completes_an_order_whose_version_an_operator_has_set() {
     let request = request(100);
     let order_id = request.id;
     place(&db, &request).await.unwrap();
-    update_by_hand(&db, order_id, "version = 2").await.unwrap();
+    correct_by_hand(&db, order_id, "version = 2").await;
 
     let cancelled = envelope(order_id, 2, &OrderCancelled { order_id }).unwrap();
     repair(&db, &cancelled).await.unwrap();
@@ -371,7 +412,7 @@ async fn the_repairer_cancels_no_order_that_the_client_has_asked_for_or_that_is_
         repair_order(&db, &lost, age).await;
         if key == "declined" {
             let decline = "status = 'declined', version = 2";
-            update_by_hand(&db, lost.id, decline).await.unwrap();
+            correct_by_hand(&db, lost.id, decline).await;
         }
         assert_eq!(replayed_order(&db, &newer).await, newer.id, "{key}");
     }

@@ -111,7 +111,7 @@ async fn the_checker_finds_every_kind_of_violation() {
         .execute(peer)
         .await
         .unwrap();
-    sqlx::query("DROP TRIGGER refuse_change_without_event ON orders")
+    sqlx::query("ALTER TABLE orders DISABLE TRIGGER USER")
         .execute(db)
         .await
         .unwrap();

@@ -173,10 +173,10 @@ pub(crate) async fn probe(outbox: outbox_core::Outbox) -> Result<(), outbox_core
 /// of this parcel. The `UPDATE` locks the row until the commit, so a transaction that wants to
 /// append event 3 waits until event 2 has committed.
 ///
-/// Raise the version nowhere else, because consumers wait for a skipped sequence for ever. If other
-/// code must raise it, or if your table has no version column, use `Transaction::append_next`,
-/// which assigns the sequence for you. Then adapt the trigger `parcels_change_with_events`, which
-/// takes a new version for the sign of an event.
+/// The database also refuses a new version without its event. If other code must raise the version,
+/// or if your table has no version column, use `Transaction::append_next`, which assigns the sequence
+/// for you. Then drop the trigger `parcels_versions_have_events`, and adapt
+/// `parcels_change_with_events`, which takes a new version for the sign of an event.
 pub async fn record<E: outbox_core::DomainEvent + serde::Serialize>(
     tx: &mut Transaction,
     id: Uuid,

@@ -305,9 +305,13 @@ async fn no_status_changes_without_an_event_unless_the_transaction_says_so() {
     create_parcel(&db).await;
     let statuses = || sqlx::query_scalar::<_, String>("SELECT status FROM parcels").fetch_all(&db);
 
-    let change = sqlx::raw_sql("UPDATE parcels SET status = 'other'");
-    let error = change.execute(&db).await.unwrap_err().to_string();
-    assert!(error.contains("has no event"), "{error}");
+    for change in [
+        "UPDATE parcels SET status = 'other'",
+        "UPDATE parcels SET status = 'other', version = version + 1",
+    ] {
+        let error = sqlx::raw_sql(change).execute(&db).await.unwrap_err();
+        assert!(error.to_string().contains("has no event"), "{error}");
+    }
     assert_eq!(statuses().await.unwrap(), ["new"]);
 
     let change = "SET LOCAL parcels.allow_change_without_event = on;

@@ -344,6 +344,7 @@ async fn orders_of_the_same_instant_are_on_one_page_each() {
     let customer = Uuid::new_v4();
     let insert = "INSERT INTO orders (id, customer_id, status, amount, currency, version, created_at)
                   SELECT gen_random_uuid(), $1, 'paid', 1, 'EUR', 1, '2001-01-01' FROM generate_series(1, 7)
+                  WHERE set_config('orders.allow_change_without_event', 'on', true) = 'on'
                   RETURNING id::text";
     let query = sqlx::query_scalar::<_, String>(insert).bind(customer);
     let mut inserted = query.fetch_all(&mut orders.db().await).await.unwrap();

@@ -184,7 +184,8 @@ async fn an_audit_finds_each_kind_of_damage() {
 
     let without_event = Uuid::now_v7();
     let insert = "INSERT INTO orders (id, customer_id, status, amount, currency, version)
-                  VALUES ($1, gen_random_uuid(), 'pending', 100, 'EUR', 1)";
+                  SELECT $1, gen_random_uuid(), 'pending', 100, 'EUR', 1
+                  WHERE set_config('orders.allow_change_without_event', 'on', true) = 'on'";
     run(db, insert, without_event).await;
 
     let phantom = Uuid::now_v7();

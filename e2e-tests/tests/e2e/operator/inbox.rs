@@ -312,7 +312,9 @@ async fn a_parked_event_behind_missing_events_is_discarded_with_them() {
 async fn the_runbook_fills_a_skipped_sequence_and_the_next_event_takes_effect() {
     let pair = Pair::start().await;
     let order = paid(&pair).await.id;
-    let skip_version_3 = format!("UPDATE orders SET version = version + 1 WHERE id = '{order}'");
+    let skip_version_3 = format!(
+        "SET LOCAL orders.allow_change_without_event = on; UPDATE orders SET version = version + 1 WHERE id = '{order}'"
+    );
     run(&pair.orders_db, &skip_version_3).await;
     pair.cancel(order).await;
     let parked = "SELECT aggregate_sequence, reason FROM parked_events";

@@ -177,7 +177,7 @@ async fn a_row_of_a_newer_release_is_a_500_that_is_logged_once() {
     )
     .await
     .json();
-    let newer = "ALTER TABLE orders DROP CONSTRAINT orders_status_is_known; UPDATE orders SET status = 'of_a_newer_release', version = 2";
+    let newer = "ALTER TABLE orders DROP CONSTRAINT orders_status_is_known; SET LOCAL orders.allow_change_without_event = on; UPDATE orders SET status = 'of_a_newer_release', version = 2";
     run(&PgPool::connect(&database).await.unwrap(), newer).await;
     let path = format!("/orders/{}", order["id"].as_str().unwrap());
     let problem = send(http_client().get(service.url(&path)))
