@@ -112,7 +112,8 @@ CREATE TABLE payments (
     -- concurrent look-up cannot mark the order as paid while its refund is on the way.
     refund_requested_at timestamptz,
     -- Why the customer does not have the money back. While this is set, the alert ChargesNotRefunded
-    -- fires. It is cleared when the gateway has accepted a refund, holds no money, or has an open dispute.
+    -- fires. It is cleared when the gateway has accepted a refund, holds no money, or has a dispute
+    -- that has been open for less than 180 days.
     refund_error        text,
     -- Set by `payment-service write-off`, or inherited from an intent that was written off. From then
     -- on the service requests no refund for this payment, and no longer reports one as missing.
@@ -166,6 +167,17 @@ BEGIN
     RETURN EXISTS (SELECT FROM payments WHERE payments.order_id = order_has_payment.order_id);
 END $$;
 
+-- Deletes an intent, and returns what its payment inherits. This function insists on the index too,
+-- because the table is nearly always empty when PostgreSQL plans. Each payment of a burst would otherwise
+-- read the dead rows of all the intents before it.
+CREATE FUNCTION take_intent(id uuid) RETURNS TABLE (charge_id text, is_abandoned boolean, written_off_at timestamptz)
+LANGUAGE plpgsql SET enable_seqscan = off SET jit = off AS $$
+BEGIN
+    RETURN QUERY
+    DELETE FROM charge_intents AS intent WHERE payment_id = id
+    RETURNING intent.charge_id, abandoned_at IS NOT NULL, CASE WHEN last_error IS NOT NULL THEN closed_at END;
+END $$;
+
 -- An INSERT can check only in its own snapshot that the order has no payment. Without this trigger:
 --
 -- 1. Instance A has an intent for order 42, and has charged it. Instance B gets a second copy of the
@@ -213,13 +225,13 @@ FOR EACH STATEMENT EXECUTE FUNCTION commit_synchronously();
 CREATE FUNCTION outboxctl_problems() RETURNS TABLE (payment_id uuid, problem text)
 LANGUAGE sql STABLE AS $$
     SELECT payment_id,
-           format('charge %s of %s %s for order %s has no payment and is not refunded: its event became a dead letter',
+           format('charge %s of %s minor units of %s for order %s has no payment and is not refunded: its event became a dead letter',
                   payment_id, amount, currency, order_id)
     FROM charge_intents
     WHERE closed_at IS NULL AND (is_dead_letter OR abandoned_at IS NOT NULL)
     UNION ALL
     SELECT id,
-           format('payment %s of %s %s for order %s is not refunded: %s', id, amount, currency, order_id,
+           format('payment %s of %s minor units of %s for order %s is not refunded: %s', id, amount, currency, order_id,
                   coalesce(refund_error, CASE status WHEN 'refund_pending' THEN 'the refund is pending' END, 'no outcome yet'))
     FROM payments
     WHERE refund_requested_at IS NOT NULL AND (refund_error IS NOT NULL OR status NOT IN ('declined', 'refunded'))
@@ -233,7 +245,7 @@ LANGUAGE sql STABLE AS $$
     -- A failed call to the gateway is retried without end, and stores nothing. So if the customer has
     -- paid and every look-up gets 403, only the time that passes shows that a person must act.
     SELECT id,
-           format('charge %s of %s %s for order %s has no known outcome: no answer from the gateway for an hour',
+           format('charge %s of %s minor units of %s for order %s has no known outcome: no answer from the gateway for an hour',
                   id, amount, currency, order_id)
     FROM (
         SELECT id, amount, currency, order_id, checked_at AS since FROM payments

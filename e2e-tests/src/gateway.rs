@@ -51,7 +51,7 @@ pub enum Reply {
     Declined(&'static str),
     /// Does nothing, responds with 400 and this reason, and replays that.
     Rejected(&'static str),
-    /// Does nothing, and responds with this status. It replays 400, 402 and 422.
+    /// Does nothing, and responds with this status. A 400, 402 or 422 has a reason, and is replayed.
     Status(u16),
     /// Does nothing, because a proxy in front of the gateway responds with this status and body.
     FromProxy(u16, &'static str),
@@ -171,6 +171,11 @@ impl MockGateway {
         self.server.books().forbids_look_ups = false;
     }
 
+    /// Answers each look-up of this one payment with 410.
+    pub fn erase(&self, payment_id: Uuid) {
+        self.server.books().erased_payment = Some(payment_id);
+    }
+
     /// Changes the charges of an order without a request, as a bank or a person in the provider's
     /// dashboard does.
     pub fn set_status(&self, order_id: Uuid, status: &'static str) {
@@ -245,6 +250,7 @@ struct Books {
     attempts: HashMap<(String, bool), usize>,
     look_ups: Vec<Uuid>,
     forbids_look_ups: bool,
+    erased_payment: Option<Uuid>,
     effects: Vec<(String, Value)>,
 }
 
@@ -272,6 +278,12 @@ async fn handle(
     if method == Method::GET {
         if server.books().forbids_look_ups {
             return StatusCode::FORBIDDEN.into_response();
+        }
+        if parameters
+            .payment_id
+            .is_some_and(|id| server.books().erased_payment == Some(id))
+        {
+            return StatusCode::GONE.into_response();
         }
         return Json(server.read(parameters).await).into_response();
     }
@@ -334,7 +346,11 @@ impl Server {
                 .into_response(),
             Reply::Status(code @ (400 | 402 | 422)) => self
                 .books()
-                .store(&call.key, status(code), json!({}))
+                .store(
+                    &call.key,
+                    status(code),
+                    json!({"reason": format!("status_{code}")}),
+                )
                 .into_response(),
             Reply::Status(code) => {
                 self.books().keys.remove(&call.key);

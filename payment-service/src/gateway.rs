@@ -51,6 +51,9 @@ use self::stripe::Stripe;
 /// The value of `PAYMENT_GATEWAY_URL` that selects the built-in sandbox.
 pub const SANDBOX: &str = "sandbox";
 
+/// A bank takes up to three months to decide a dispute, and this allows for twice as long.
+pub(crate) const MAX_DISPUTE_TIME: Duration = Duration::from_hours(180 * 24);
+
 const URL_SETTING: &str = "PAYMENT_GATEWAY_URL";
 
 /// A payment provider.
@@ -359,6 +362,9 @@ pub struct ListedCharge {
     pub amount: i64,
     /// The currency's ISO 4217 code, such as `EUR`.
     pub currency: String,
+    /// How much more than `amount` the customer has got back, through a refund and a lost dispute
+    /// together. 0 if the provider does not tell.
+    pub overpaid: i64,
 }
 
 /// Why a call to the provider has no result. The variant tells the service whether the request may
@@ -371,8 +377,8 @@ pub enum GatewayError {
     /// request for the same payment may still have succeeded.
     #[error("the gateway rejected the request: {0}")]
     Rejected(String),
-    /// The request has certainly had no effect, because there was no connection or because a rate
-    /// limit turned the request away.
+    /// The request has certainly had no effect, because there was no connection, or because the
+    /// provider has turned it away for its rate limit or its API key.
     #[error("the gateway is unavailable: {reason}")]
     Unavailable {
         /// What went wrong, in words for an operator.
@@ -381,7 +387,7 @@ pub enum GatewayError {
         retry_after: Option<Duration>,
     },
     /// The request may have had an effect. This variant covers every other failure, such as a
-    /// timeout, a 500, or a mistake on our side such as a wrong API key.
+    /// timeout, a 500, or a mistake on our side such as a wrong path.
     #[error("the gateway call failed: {reason}")]
     InDoubt {
         /// What went wrong, in words for an operator.

@@ -20,6 +20,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use outbox_core::telemetry::error_chain;
 use outbox_core::{HandlerError, with_db_timeout};
 use service_kit::{AppState, StartError, WRONG_SETTINGS};
@@ -125,19 +127,32 @@ impl Account {
         }
         // Right after a move there is no charge to ask for. If that were enough, an instance that
         // still runs with the old settings would undo the move.
-        let is_after_move = history.has_real_gateway && history.moved_at.is_some();
-        if history.is_blank() && !is_after_move {
+        if history.is_blank() && history.moved_at.is_none() {
             return Ok(());
         }
-        for charge in &history.charges {
+        // A gateway can keep failing for one charge, for example after it has erased that customer.
+        // So we ask for all at once, and an error counts only if no other answer decides.
+        let look_up = async |charge: &KnownCharge| {
             let query = ChargeQuery::recorded(charge.payment_id, charge.charge_id.as_deref());
-            match self.gateway.look_up(&query).await {
+            (
+                charge.charge_id.is_some(),
+                self.gateway.look_up(&query).await,
+            )
+        };
+        let mut answers: FuturesUnordered<_> = history.charges.iter().map(look_up).collect();
+        let mut lacks_a_charge = false;
+        let mut last_error = None;
+        while let Some((must_exist, answer)) = answers.next().await {
+            match answer {
                 Ok(Some(_)) => return Ok(()),
-                Ok(None) => {}
-                Err(error) => return Err(Refusal::Unanswered(error.to_string())),
+                Ok(None) => lacks_a_charge |= must_exist,
+                Err(error) => last_error = Some(error),
             }
         }
-        Err(Refusal::OtherAccount)
+        match last_error {
+            Some(error) if !lacks_a_charge => Err(Refusal::Unanswered(error.to_string())),
+            _ => Err(Refusal::OtherAccount),
+        }
     }
 
     pub async fn is_recorded(&self, db: impl PgExecutor<'_>) -> sqlx::Result<bool> {
@@ -202,7 +217,7 @@ pub async fn revoke_all(tx: &mut PgConnection) -> sqlx::Result<()> {
 pub struct History {
     has_real_gateway: bool,
     moved_at: Option<OffsetDateTime>,
-    /// The newest stored charge of a real gateway, and then some charges that are in doubt.
+    /// The newest stored charges of a real gateway, and then some charges that are in doubt.
     charges: Vec<KnownCharge>,
 }
 
@@ -232,7 +247,7 @@ impl History {
             SELECT id AS "payment_id!", charge_id FROM (
                 SELECT id, charge_id, created_at FROM payments
                 WHERE charge_id NOT LIKE 'sandbox-%' AND written_off_at IS NULL
-                ORDER BY id DESC LIMIT 1
+                ORDER BY id DESC LIMIT 10
             ) AS newest
             WHERE created_at >= coalesce($1::timestamptz, '-infinity')
             UNION ALL (

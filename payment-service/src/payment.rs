@@ -14,7 +14,7 @@ use utoipa::ToSchema;
 use uuid::Uuid;
 
 use crate::events::Money;
-use crate::gateway::{Charge, ChargeStatus, Topic};
+use crate::gateway::{Charge, ChargeStatus, MAX_DISPUTE_TIME, Topic};
 
 /// The reason with which a payment is declined if it still has no outcome at `PAYMENT_DEADLINE`.
 pub const EXPIRED: &str = "expired";
@@ -208,6 +208,9 @@ impl Payment {
                 // its refund is overdue.
                 ChargeStatus::RefundPending if self.is_refund_overdue() => {
                     Some("the refund is pending".to_owned())
+                }
+                ChargeStatus::Disputed if self.refund_age() >= MAX_DISPUTE_TIME => {
+                    Some("a dispute has held the refund up for 180 days".to_owned())
                 }
                 ChargeStatus::Declined(_)
                 | ChargeStatus::Disputed
@@ -473,6 +476,24 @@ mod tests {
         payment.read_at += MAX_REFUND_TIME;
         follow(&mut payment, ChargeStatus::RefundPending);
         assert_eq!(payment.refund_error.unwrap(), "the refund is pending");
+    }
+
+    #[test]
+    fn a_dispute_holds_a_refund_up_for_at_most_180_days_without_an_alert() {
+        for status in [Status::Captured, Status::Declined] {
+            let mut payment = Payment {
+                status,
+                refund_requested_at: Some(pending().read_at),
+                ..pending()
+            };
+            payment.read_at += Duration::from_hours(179 * 24);
+            follow(&mut payment, ChargeStatus::Disputed);
+            assert_eq!(payment.refund_error, None);
+
+            payment.read_at += Duration::from_hours(24);
+            follow(&mut payment, ChargeStatus::Disputed);
+            assert!(payment.refund_error.unwrap().contains("dispute"));
+        }
     }
 
     #[test]

@@ -71,7 +71,7 @@ pub enum Insertion {
 /// Inserts the payment, and deletes its charge intent. If the order has a payment already, the
 /// statement fails on the constraint `payments_one_per_order`.
 pub async fn insert(tx: &mut PgConnection, payment: &Payment) -> sqlx::Result<Insertion> {
-    // The payment inherits two things from the intent that this statement deletes:
+    // The payment inherits two things from the intent that `take_intent` deletes:
     //
     // - The id of a prepared charge. Another instance may have stored that id since this attempt
     //   read the intent, and a later look-up needs the id to find the charge.
@@ -81,16 +81,11 @@ pub async fn insert(tx: &mut PgConnection, payment: &Payment) -> sqlx::Result<In
     // schema.sql explains the three columns of an intent's write-off.
     let inserted = sqlx::query!(
         r#"
-        WITH intent AS (
-            DELETE FROM charge_intents WHERE payment_id = $1
-            RETURNING charge_id, abandoned_at,
-                      CASE WHEN last_error IS NOT NULL THEN closed_at END AS written_off_at
-        )
         INSERT INTO payments (id, order_id, customer_id, status, amount, currency, reason, version,
                               ordered_at, refund_requested_at, refund_error, charge_id, written_off_at)
-        SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11,
-               coalesce($12, (SELECT charge_id FROM intent)), (SELECT written_off_at FROM intent)
-        WHERE (SELECT abandoned_at FROM intent) IS NULL OR $4 = 'declined'
+        SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, coalesce($12, intent.charge_id), intent.written_off_at
+        FROM (SELECT) AS payment LEFT JOIN take_intent($1) AS intent ON true
+        WHERE intent.is_abandoned IS NOT TRUE OR $4 = 'declined'
         "#,
         payment.id,
         payment.order_id,

@@ -133,6 +133,7 @@ impl Gateway for HttpGateway {
                 order_id: entry.order_id,
                 amount: entry.amount,
                 currency: entry.currency,
+                overpaid: 0,
             });
         }
         Ok(Some(ChargePage {
@@ -184,30 +185,22 @@ fn check_rejection(
     ) {
         return Ok(());
     }
-    // The gateway speaks JSON. Any other body, such as an HTML page, comes from a proxy on the way,
-    // and says nothing about the order.
-    let Ok(body) = serde_json::from_slice::<Value>(&response.body) else {
+    // Only the protocol's `reason` shows that the gateway itself has answered. An HTML page, or JSON
+    // such as `{"message": "Bad Request"}`, comes from a proxy on the way, and says nothing about the order.
+    let Ok(Rejection { reason }) = serde_json::from_slice(&response.body) else {
+        let status = response.status;
         return Err(GatewayError::in_doubt(format!(
-            "{} with a body that is not JSON",
-            response.status
+            "{status} without the field reason"
         )));
     };
-    // The protocol puts the reason in `reason`. But an adapter may pass its provider's error on
-    // unchanged, so the other usual places are tried too.
-    let places = [
-        "/reason",
-        "/error/code",
-        "/error/message",
-        "/error",
-        "/code",
-        "/message",
-    ];
-    let reason = places
-        .iter()
-        .find_map(|place| clean(body.pointer(place)?.as_str()?));
     Err(GatewayError::Rejected(
-        reason.unwrap_or_else(|| response.status.to_string()),
+        clean(&reason).unwrap_or_else(|| response.status.to_string()),
     ))
+}
+
+#[derive(Deserialize)]
+struct Rejection {
+    reason: String,
 }
 
 /// Makes a reason safe to store and to publish. The payment method is removed, because providers

@@ -37,11 +37,12 @@ use uuid::Uuid;
 use self::api::{Api, parse};
 use self::objects::{ApiError, Dispute, Intent};
 use self::search::IntentSearch;
-use self::status::to_charge;
+use self::status::{to_charge, to_charge_and_overpaid};
 use super::client::{API_KEY_SETTING, Client, Response, optional_secret, send};
 use super::{
     Charge, ChargePage, ChargeQuery, ChargeRequest, ChargeStatus, Gateway, GatewayConfig,
-    GatewayError, ListedCharge, PreparedCharges, RefundRequest, URL_SETTING, Webhook, WebhookError,
+    GatewayError, ListedCharge, MAX_DISPUTE_TIME, PreparedCharges, RefundRequest, URL_SETTING,
+    Webhook, WebhookError,
 };
 
 /// Asks Stripe to include the refunds in its response. An intent keeps the status `succeeded` even
@@ -53,8 +54,8 @@ const WITH_REFUNDS: (&str, &str) = ("expand[]", "latest_charge.refunds");
 /// <https://docs.stripe.com/currencies#special-cases>.
 const OTHER_MINOR_UNITS: [&str; 3] = ["ISK", "MGA", "UGX"];
 
-/// A bank takes up to three months to decide a dispute, and this allows for twice as long.
-const DISPUTE_SECONDS: u64 = 180 * 86_400;
+/// Begins a cursor of `list` that names the old intents with a lost dispute which are still to be read.
+const LOST_INTENTS: &str = "lost:";
 
 const WEBHOOK_SECRET_SETTING: &str = "GATEWAY_WEBHOOK_SECRET";
 
@@ -120,14 +121,10 @@ impl Gateway for Stripe {
         cursor: Option<&str>,
     ) -> Result<Option<ChargePage>, GatewayError> {
         let since = since.unix_timestamp().try_into().unwrap_or(0);
-        let with_refunds = [("expand[]", "data.latest_charge.refunds")];
-        let page = self.api.list_intents(&with_refunds, cursor).await?;
-        let next = page.next.filter(|_| page.complete_after >= since);
-        let mut intents = page.intents;
-        intents.retain(|intent| intent.created >= since);
-        if next.is_none() {
-            intents.extend(self.lost_intents_before(since).await?);
-        }
+        let (intents, next) = match cursor.and_then(|cursor| cursor.strip_prefix(LOST_INTENTS)) {
+            None => self.list_new_intents(since, cursor).await?,
+            Some(ids) => self.list_lost_intent(since, ids).await?,
+        };
         let mut charges = Vec::new();
         for intent in intents {
             // Other applications may use the same account. Our intents have both ids in their
@@ -135,8 +132,10 @@ impl Gateway for Stripe {
             if let Some(payment_id) = intent.metadata_id("payment_id")
                 && let Some(order_id) = intent.metadata_id("order_id")
             {
+                let (charge, overpaid) = to_charge_and_overpaid(&self.api, &intent).await?;
                 charges.push(ListedCharge {
-                    charge: to_charge(&self.api, &intent).await?,
+                    charge,
+                    overpaid,
                     payment_id,
                     order_id,
                     amount: intent.amount,
@@ -337,30 +336,41 @@ impl Stripe {
         self.retrieve(&request.charge_id).await
     }
 
-    /// Returns the intents from before the Unix time `since` whose dispute may have been lost after
-    /// it. A dispute ends months after its charge, when the audit no longer lists that charge.
-    async fn lost_intents_before(&self, since: u64) -> Result<Vec<Intent>, GatewayError> {
-        let opened_since = since.saturating_sub(DISPUTE_SECONDS).to_string();
+    /// Returns a page of the intents that were created since the Unix time `since`, and the next cursor.
+    ///
+    /// A dispute ends months after its charge, when the audit no longer lists that charge. So the
+    /// last page's cursor names the intents whose dispute may have been lost since then.
+    async fn list_new_intents(
+        &self,
+        since: u64,
+        cursor: Option<&str>,
+    ) -> Result<(Vec<Intent>, Option<String>), GatewayError> {
+        let with_refunds = [("expand[]", "data.latest_charge.refunds")];
+        let mut page = self.api.list_intents(&with_refunds, cursor).await?;
+        page.intents.retain(|intent| intent.created >= since);
+        if page.next.is_some() && page.complete_after >= since {
+            return Ok((page.intents, page.next));
+        }
+        let opened_since = since.saturating_sub(MAX_DISPUTE_TIME.as_secs()).to_string();
         let filter = ("created[gte]", &*opened_since);
         // localstripe has no disputes.
-        let Some(disputes) = self
-            .api
-            .list_if_offered::<Dispute>("disputes", filter)
-            .await?
-        else {
-            return Ok(Vec::new());
-        };
-        let ids: BTreeSet<String> = disputes
-            .into_iter()
-            .filter(|dispute| dispute.status == "lost")
-            .filter_map(|dispute| dispute.payment_intent)
-            .collect();
-        let mut intents = Vec::new();
-        for id in ids {
-            intents.push(self.retrieve(&id).await?);
-        }
+        let disputes = self.api.list_if_offered("disputes", filter).await?;
+        let lost = disputes.into_iter().flatten().filter(Dispute::is_lost);
+        let ids: BTreeSet<String> = lost.filter_map(|dispute| dispute.payment_intent).collect();
+        Ok((page.intents, lost_cursor(&Vec::from_iter(ids).join(" "))))
+    }
+
+    /// Returns the first intent of `ids`, unless an earlier page has had it, and the next cursor. Each
+    /// intent is a page of its own, so that a 429 repeats one request and not all of them.
+    async fn list_lost_intent(
+        &self,
+        since: u64,
+        ids: &str,
+    ) -> Result<(Vec<Intent>, Option<String>), GatewayError> {
+        let (id, rest) = ids.split_once(' ').unwrap_or((ids, ""));
+        let mut intents = vec![self.retrieve(id).await?];
         intents.retain(|intent| intent.created < since);
-        Ok(intents)
+        Ok((intents, lost_cursor(rest)))
     }
 
     async fn retrieve(&self, id: &str) -> Result<Intent, GatewayError> {
@@ -370,6 +380,10 @@ impl Stripe {
     async fn fetch(&self, id: &str) -> Result<Response, GatewayError> {
         send(self.api.get(&["payment_intents", id], &[WITH_REFUNDS])).await
     }
+}
+
+fn lost_cursor(ids: &str) -> Option<String> {
+    (!ids.is_empty()).then(|| format!("{LOST_INTENTS}{ids}"))
 }
 
 /// Returns true if another idempotency key might get a better response. That holds for an error

@@ -213,6 +213,7 @@ impl<'a> Audit<'a> {
                 order_id,
                 amount,
                 currency,
+                overpaid,
             } = listed;
             // A difference would mean nothing here, because the charge is still in flight, has
             // changed since the audit began, or is known to an operator already.
@@ -223,7 +224,7 @@ impl<'a> Audit<'a> {
             let Some(status) = row.status.filter(|_| is_own_charge) else {
                 if holds_money(&charge.status) {
                     let detail = format!(
-                        "charge {}: {amount} {currency} of order {order_id}",
+                        "charge {}: {amount} minor units of {currency} for order {order_id}",
                         charge.id
                     );
                     self.add(CHARGE_WITHOUT_PAYMENT, payment_id, detail);
@@ -232,8 +233,15 @@ impl<'a> Audit<'a> {
             };
             self.listed.insert(payment_id);
             if (row.amount, row.currency.as_ref()) != (Some(amount), Some(&currency)) {
-                let detail = format!("the gateway has another total: {amount} {currency}");
+                let detail =
+                    format!("the gateway has another total: {amount} minor units of {currency}");
                 self.add("charge_differs", payment_id, detail);
+            }
+            if overpaid > 0 {
+                let detail = format!(
+                    "a refund and a lost dispute have returned {overpaid} minor units of {currency} too much for order {order_id}"
+                );
+                self.add("charge_returned_twice", payment_id, detail);
             }
             self.compare_status(payment_id, status, row.wants_refund, &charge.status);
         }

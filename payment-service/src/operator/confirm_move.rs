@@ -169,7 +169,7 @@ impl fmt::Display for Outcome {
         for row in unfinished {
             writeln!(
                 f,
-                "{}: payment {} of {} {} for order {}",
+                "{}: payment {} of {} minor units of {} for order {}",
                 row.state, row.payment_id, row.amount, row.currency, row.order_id
             )?;
         }

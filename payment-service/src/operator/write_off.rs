@@ -234,7 +234,7 @@ impl fmt::Display for Summary {
         writeln!(f, "order:   {}", record.order_id)?;
         writeln!(
             f,
-            "amount:  {} {}, in minor units",
+            "amount:  {} minor units of {}",
             record.amount, record.currency
         )?;
         // The charge's id and the problem contain text from the gateway, so control characters are

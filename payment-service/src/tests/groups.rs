@@ -243,3 +243,21 @@ async fn settings_that_have_just_been_revoked_record_no_intent() {
     }
     await_rows(&db, "SELECT count(*) FROM charge_intents", &["0"]).await;
 }
+
+/// Otherwise the time of a burst would grow with the square of its size.
+#[tokio::test]
+async fn a_payment_finds_its_intent_by_the_index_although_the_table_was_empty() {
+    let db = database().await;
+    run(&db, "VACUUM ANALYZE charge_intents").await;
+    let handler = ChargeHandler::new(sandbox_settlement(&db).await);
+    let event = order_created(Uuid::now_v7(), 100);
+    let output = handler.call(&event).await.unwrap();
+    let mut tx = begin(&db).await;
+    let scans = "SELECT pg_stat_get_xact_numscans('charge_intents'::regclass)";
+    let scans = || sqlx::query_scalar::<_, i64>(scans);
+    let before = scans().fetch_one(&mut *tx).await.unwrap();
+
+    handler.handle(&mut tx, &event, &output).await.unwrap();
+
+    assert_eq!(scans().fetch_one(&mut *tx).await.unwrap(), before);
+}

@@ -84,9 +84,11 @@ async fn an_operator_writes_a_payment_off_once_and_only_with_yes() {
     let payment = pair.payment_of(order).await.unwrap().id;
     let details = [
         &*format!("order:   {order}"),
-        "amount:  12500 EUR",
+        "amount:  12500 minor units of EUR",
         "charge:  pi_real",
-        &format!("problem: payment {payment} of 12500 EUR for order {order} is not refunded: the"),
+        &format!(
+            "problem: payment {payment} of 12500 minor units of EUR for order {order} is not refunded: the"
+        ),
     ];
     assert_written_off_once_and_only_with_yes(&pair, payment, &details).await;
 }
@@ -100,8 +102,9 @@ async fn an_operator_writes_a_charge_without_a_payment_off_once_and_only_with_ye
 
     let details = [
         &*format!("order:   {order}"),
-        "amount:  777 EUR",
+        "amount:  777 minor units of EUR",
         "charge:  unknown",
+        "of 777 minor units of EUR for order",
         "its event became a dead letter",
     ];
     assert_written_off_once_and_only_with_yes(&pair, created, &details).await;

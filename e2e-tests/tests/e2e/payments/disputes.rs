@@ -1,5 +1,6 @@
 //! An order's status follows its money through a dispute, against the fake Stripe.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use e2e_tests::{FakeStripe, Pair, Step, StripeIntent, StripeReply};
@@ -11,6 +12,7 @@ use uuid::Uuid;
 use super::money::audit_with;
 use super::stripe::await_payment;
 use super::stripe_faults::{assert_settled, notify, pair, place};
+use crate::support::pages::sql_blocks;
 
 const PROBLEMS: &str = "SELECT problem FROM outboxctl_problems()";
 
@@ -111,6 +113,50 @@ async fn the_audit_finds_a_lost_dispute_although_its_charge_is_months_old() {
 }
 
 #[tokio::test]
+async fn the_audit_lists_an_order_that_is_refunded_and_whose_dispute_is_lost_too() {
+    let stripe = FakeStripe::start(|_| StripeReply::Done).await;
+    let pair = pair(&stripe).start().await;
+    let order = paid(&pair).await;
+    pair.cancel(order).await;
+    pair.await_status(order, "refunded").await;
+    stripe.change(order, StripeIntent::lose_dispute);
+
+    let audit = audit_with(&pair, &stripe.settings(), &[]).await;
+
+    assert_eq!(audit.code, 1, "{audit:?}");
+    for text in ["charge_returned_twice", "100 minor units of EUR too much"] {
+        assert!(audit.out.contains(text), "{audit:?}");
+    }
+    let [_, accept] = sql_blocks("docs/reconciliation.md", "Act on a finding");
+    let payment = pair.payment_of(order).await.unwrap().id.to_string();
+    let accept = accept.replace("0197a5c0-0000-7000-8000-000000000001", &payment);
+    run(&pair.payments_db, &accept).await;
+    assert_eq!(audit_with(&pair, &stripe.settings(), &[]).await.code, 0);
+}
+
+#[tokio::test]
+async fn a_rate_limit_does_not_make_the_audit_read_all_lost_disputes_again() {
+    let retrieves = AtomicUsize::new(0);
+    let stripe = FakeStripe::start(move |call| match call.step {
+        Step::Retrieve if retrieves.fetch_add(1, Ordering::Relaxed) % 2 == 1 => {
+            StripeReply::Error(429, "rate_limit")
+        }
+        _ => StripeReply::Done,
+    });
+    let stripe = stripe.await;
+    let pair = pair(&stripe).start().await;
+    for _ in 0..3 {
+        stripe.change(paid(&pair).await, StripeIntent::lose_dispute);
+    }
+
+    let flags = ["--json", "--audit-retry-delay=10ms"];
+    let audit = audit_with(&pair, &stripe.settings(), &flags).await;
+
+    assert_eq!(audit.code, 1, "{audit:?}");
+    assert_eq!(kinds(&audit.json())["charge_differs"].len(), 3);
+}
+
+#[tokio::test]
 async fn a_cancelled_order_waits_for_its_dispute_without_an_alert_and_is_refunded_after_a_win() {
     let stripe = FakeStripe::start(|_| StripeReply::Done).await;
     let pair = pair(&stripe).start().await;
@@ -128,6 +174,11 @@ async fn a_cancelled_order_waits_for_its_dispute_without_an_alert_and_is_refunde
     let problems = sqlx::query(PROBLEMS).fetch_all(&mut *tx).await.unwrap();
     assert_eq!(problems.len(), 1);
     tx.rollback().await.unwrap();
+
+    let half_a_year = "UPDATE payments SET refund_requested_at = now() - interval '181 days'";
+    run(&pair.payments_db, half_a_year).await;
+    let names_the_dispute = "SELECT problem LIKE '%dispute%' FROM outboxctl_problems()";
+    look_up_until(&pair, names_the_dispute, "t").await;
 
     stripe.change(order, StripeIntent::win_dispute);
     look_up_until(&pair, "SELECT status FROM payments", "refunded").await;

@@ -185,6 +185,69 @@ async fn the_first_real_gateway_and_its_new_key_need_no_confirmation() {
 }
 
 #[tokio::test]
+async fn the_orders_of_a_mistyped_first_key_are_paid_once_the_key_is_corrected() {
+    let gateway = MockGateway::start(|call| match call.headers["authorization"].as_bytes() {
+        b"Bearer right" => Reply::Done,
+        _ => Reply::Status(401),
+    });
+    let gateway = gateway.await;
+    let with_key = |key| [(URL, gateway.url()), ("GATEWAY_API_KEY", key)];
+    let pair = Pair::start().await;
+    paid(&pair).await;
+    stop(&pair.payments[0]).await;
+    let mistyped = start(&pair, &with_key("rihgt")).await;
+    let mut orders = Vec::new();
+    for _ in 0..5 {
+        let order = pair.place(100, "EUR").await.id;
+        await_waiting(&pair, order, "401").await;
+        orders.push(order);
+    }
+    stop(&mistyped).await;
+
+    let _corrected = start(&pair, &with_key("right")).await;
+
+    for order in orders {
+        pair.await_status(order, "paid").await;
+    }
+    assert_eq!(gateway.charges().len(), 5);
+}
+
+#[tokio::test]
+async fn an_error_for_the_newest_charge_alone_decides_no_check() {
+    let right = MockGateway::start(|_| Reply::Done).await;
+    let other = MockGateway::start(|_| Reply::Done).await;
+    let pair = pair(&right).start().await;
+    paid(&pair).await;
+    let newest = paid(&pair).await.id;
+    let payment_id = event_of(&pair, newest, "OrderCreated").await;
+    right.erase(payment_id);
+    other.erase(payment_id);
+    stop(&pair.payments[0]).await;
+
+    let wrong = start(&pair, &[(URL, other.url())]).await;
+    await_readiness(&wrong, 503, IS_OTHER_ACCOUNT).await;
+    stop(&wrong).await;
+
+    let _new_key = start(&pair, &[(URL, right.url()), ("GATEWAY_API_KEY", "new")]).await;
+    paid(&pair).await;
+}
+
+#[tokio::test]
+async fn an_instance_with_the_real_settings_does_not_undo_a_move_to_the_sandbox() {
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    let pair = pair(&gateway).start().await;
+    paid(&pair).await;
+
+    let confirmed = confirm_move(&pair, "sandbox", &["--yes"]).await;
+
+    assert!(confirmed.out.contains("is confirmed"), "{confirmed:?}");
+    await_readiness(&pair.payments[0], 503, IS_OTHER_ACCOUNT).await;
+    let order = pair.place(100, "EUR").await.id;
+    await_waiting(&pair, order, IS_OTHER_ACCOUNT).await;
+    assert_eq!(gateway.charges().len(), 1);
+}
+
+#[tokio::test]
 async fn a_gateway_that_does_not_answer_stops_no_start_and_proves_nothing() {
     let gateway = failing_gateway().await;
     let pair = pair(&gateway).start().await;
@@ -315,6 +378,7 @@ async fn a_move_from_a_gateway_that_does_not_answer_charges_nobody_twice() {
         let output = confirm_move(&pair, new.url(), flags).await;
         for text in [
             "at the old gateway: 2",
+            "501 minor units of EUR",
             &pending.to_string(),
             &in_doubt.to_string(),
             conclusion,

@@ -247,7 +247,7 @@ async fn a_charge_that_is_pending_at_the_deadline_is_cancelled_and_its_order_dec
 #[tokio::test]
 #[ignore = "long drill"]
 async fn the_deadline_declines_an_order_whose_charge_never_gets_an_answer() {
-    let gateway = MockGateway::start(|_| Reply::Status(401)).await;
+    let gateway = MockGateway::start(|_| Reply::Status(500)).await;
     let pair = pair(&gateway).payment_setting("PAYMENT_DEADLINE", "4s");
     let pair = pair.start().await;
     let order = pair.place(100, "EUR").await.id;

@@ -331,11 +331,13 @@ async fn only_the_customers_input_declines_an_order() {
         create(400, missing("source")).await,
         GatewayError::Rejected("payment_method_needs_customer".to_owned())
     );
+    let wrong_key = json!({"type": "invalid_request_error", "message": "Invalid API Key provided: sk_test_***pted"});
+    let error = create(401, wrong_key).await;
+    assert!(
+        matches!(&error, GatewayError::Unavailable { reason, .. } if !reason.contains("sk_")),
+        "{error:?}"
+    );
     for (status, error) in [
-        (
-            401,
-            json!({"type": "invalid_request_error", "message": "Invalid API Key provided: sk_test_***pted"}),
-        ),
         (
             400,
             json!({"type": "invalid_request_error", "code": "testmode_charges_only"}),
@@ -431,10 +433,24 @@ async fn only_a_lost_dispute_over_all_that_is_left_returns_the_money() {
         ("lost", 400, false, 0, ChargeStatus::Captured),
         ("lost", 400, false, 100, ChargeStatus::Refunded),
         ("lost", 510, false, 0, ChargeStatus::Refunded),
+        ("lost", 450, false, 0, ChargeStatus::Refunded),
+        ("lost", 449, false, 0, ChargeStatus::Captured),
+        ("lost", 360, false, 100, ChargeStatus::Refunded),
+        ("won", 500, true, 499, ChargeStatus::Captured),
+        (
+            "prevented resolution",
+            500,
+            false,
+            0,
+            ChargeStatus::Refunded,
+        ),
+        ("prevented block", 500, true, 0, ChargeStatus::Captured),
     ] {
+        let (status, case_type) = status.split_once(' ').unwrap_or((status, "chargeback"));
         let stripe = scripted(move |uri| {
             if uri.path() == "/v1/disputes" {
                 let dispute = json!({"id": "du_1", "status": status, "amount": amount,
+                                     "payment_method_details": {"card": {"case_type": case_type}},
                                      "is_charge_refundable": is_refundable, "payment_intent": "pi_1"});
                 return (200, json!({"data": [dispute], "has_more": false}));
             }

@@ -76,6 +76,18 @@ pub struct Dispute {
     /// True during an inquiry, in which the bank only asks questions and has taken no money.
     pub is_charge_refundable: bool,
     pub payment_intent: Option<String>,
+    #[serde(default)]
+    payment_method_details: Value,
+}
+
+impl Dispute {
+    /// Returns true if the customer has the disputed amount back. Stripe prevents a chargeback either
+    /// with a *resolution*, which is a refund, or with a *block*, which moves no money:
+    /// <https://docs.stripe.com/radar/rules/disputes>.
+    pub fn is_lost(&self) -> bool {
+        let is_resolution = self.payment_method_details["card"]["case_type"] == "resolution";
+        self.status == "lost" || (self.status == "prevented" && is_resolution)
+    }
 }
 
 /// An error as Stripe reports it: <https://docs.stripe.com/api/errors>. The service never passes

@@ -12,6 +12,15 @@ const OVERTAKEN_BY_DISPUTE: &str = "charge_for_pending_refund_disputed";
 /// refunds costs a request. Stripe describes each status at
 /// <https://docs.stripe.com/payments/paymentintents/lifecycle>.
 pub async fn to_charge(api: &Api, intent: &Intent) -> Result<Charge, GatewayError> {
+    Ok(to_charge_and_overpaid(api, intent).await?.0)
+}
+
+/// Also returns [`ListedCharge::overpaid`](crate::gateway::ListedCharge::overpaid).
+pub async fn to_charge_and_overpaid(
+    api: &Api,
+    intent: &Intent,
+) -> Result<(Charge, i64), GatewayError> {
+    let mut overpaid = 0;
     let status = match &*intent.status {
         // `requires_payment_method` follows a failed attempt. That is not a decline yet, because the
         // customer can still pay the intent with another card.
@@ -27,6 +36,7 @@ pub async fn to_charge(api: &Api, intent: &Intent) -> Result<Charge, GatewayErro
             if intent.was_disputed() {
                 disputes = api.list_all("disputes", of_intent).await?;
             }
+            overpaid = returned_beyond(intent.amount, &refunds.data, &disputes);
             status_after_capture(intent.amount, &refunds.data, &disputes)
         }
         "canceled" => ChargeStatus::Declined(intent.failure().unwrap_or("cancelled").to_owned()),
@@ -36,31 +46,38 @@ pub async fn to_charge(api: &Api, intent: &Intent) -> Result<Charge, GatewayErro
             )));
         }
     };
-    Ok(Charge {
-        id: intent.id.clone(),
-        status,
-    })
+    let id = intent.id.clone();
+    Ok((Charge { id, status }, overpaid))
+}
+
+fn sum_of(refunds: &[Refund], statuses: &[&str]) -> i64 {
+    let refunds = refunds
+        .iter()
+        .filter(|refund| statuses.contains(&&*refund.status));
+    refunds.map(|refund| refund.amount).sum()
+}
+
+/// A resolution does not count here, because Stripe may list its money as a refund too. And a dispute
+/// alone can be a little larger than its charge, because of the exchange rate.
+fn returned_beyond(amount: i64, refunds: &[Refund], disputes: &[Dispute]) -> i64 {
+    let lost = disputes.iter().filter(|dispute| dispute.status == "lost");
+    let lost: i64 = lost.map(|dispute| dispute.amount).sum();
+    (lost.min(amount) + sum_of(refunds, &["succeeded"]) - amount).max(0)
 }
 
 /// Only the whole amount counts. A charge of 100 euros of which somebody has refunded 30 is still
 /// captured, and is refunded once the shop also loses a dispute over the other 70.
+///
+/// A bank converts a dispute at another exchange rate than the charge, so a dispute over nine tenths
+/// of what is left counts as one over all of it.
 fn status_after_capture(amount: i64, refunds: &[Refund], disputes: &[Dispute]) -> ChargeStatus {
-    let refunded = |statuses: &[&str]| -> i64 {
-        refunds
-            .iter()
-            .filter(|refund| statuses.contains(&&*refund.status))
-            .map(|refund| refund.amount)
-            .sum()
-    };
-    let lost: i64 = disputes
-        .iter()
-        .filter(|dispute| dispute.status == "lost")
-        .map(|dispute| dispute.amount)
-        .sum();
-    if lost + refunded(&["succeeded"]) >= amount {
+    let lost = disputes.iter().filter(|dispute| dispute.is_lost());
+    let lost: i64 = lost.map(|dispute| dispute.amount).sum();
+    let is_all_back = |statuses| 10 * lost >= 9 * (amount - sum_of(refunds, statuses));
+    if is_all_back(&["succeeded"]) {
         return ChargeStatus::Refunded;
     }
-    if lost + refunded(&["succeeded", "pending", "requires_action"]) >= amount {
+    if is_all_back(&["succeeded", "pending", "requires_action"]) {
         return ChargeStatus::RefundPending;
     }
     if disputes.iter().any(blocks_refund) {
