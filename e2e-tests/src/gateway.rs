@@ -138,6 +138,13 @@ impl MockGateway {
         self
     }
 
+    /// Answers each request that has another API key with 401.
+    #[must_use]
+    pub fn with_api_key(self, key: &'static str) -> Self {
+        self.server.books().api_key = Some(key);
+        self
+    }
+
     /// Adds the optional field `refund_pending` to each look-up.
     #[must_use]
     pub fn showing_pending_refunds(self) -> Self {
@@ -251,6 +258,7 @@ struct Books {
     look_ups: Vec<Uuid>,
     forbids_look_ups: bool,
     erased_payment: Option<Uuid>,
+    api_key: Option<&'static str>,
     effects: Vec<(String, Value)>,
 }
 
@@ -275,6 +283,10 @@ async fn handle(
     headers: HeaderMap,
     body: Bytes,
 ) -> Response {
+    let bearer = server.books().api_key.map(|key| format!("Bearer {key}"));
+    if bearer.is_some_and(|bearer| headers["authorization"] != bearer) {
+        return StatusCode::UNAUTHORIZED.into_response();
+    }
     if method == Method::GET {
         if server.books().forbids_look_ups {
             return StatusCode::FORBIDDEN.into_response();

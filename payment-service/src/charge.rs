@@ -20,9 +20,9 @@ use outbox_core::{ExternalHandler, HandlerError, Received, Transaction};
 use crate::charge_intent::{self, ChargeIntents, Intent};
 use crate::gateway::{Charge, ChargeRequest, ChargeStatus, Gateway, GatewayError};
 use crate::orders::OrderCreated;
-use crate::outbox;
 use crate::payment::{EXPIRED, Report};
 use crate::settlement::Settlement;
+use crate::{outbox, store};
 
 /// The handler of `OrderCreated`. The library runs `call` outside any transaction, and then runs
 /// `handle` in the transaction that also records the event in the inbox.
@@ -89,14 +89,14 @@ impl ChargeHandler {
     ) -> Result<Report, HandlerError> {
         // Rarely, it is too late to charge. You can skip this case on a first reading.
         if intent.is_written_off || intent.is_overdue(self.settlement.deadline) {
-            return give_up(gateway, intent).await;
+            return self.give_up(gateway, intent).await;
         }
 
         // Step 2: if an earlier call may have happened, look its charge up.
-        let earlier = look_up(gateway, intent).await;
+        let earlier = self.look_up(gateway, intent).await?;
 
         // Step 3: charge, unless an earlier call has asked for the money already.
-        match earlier.map_err(GatewayError::retry)? {
+        match earlier {
             // Add a rule: to decline a payment, return `self.on_rejection(intent, reason)` in this
             // arm. Never decline before the look-up. If an earlier call has taken the money and lost
             // its response, the order would be declined, and the shop would keep that money.
@@ -108,6 +108,29 @@ impl ChargeHandler {
             }) => self.charge(gateway, order, intent, Some(id)).await,
             Some(charge) => Ok(Report::Charge(charge)),
         }
+    }
+
+    /// Returns the charge that an earlier call has made for this order, if there is such a charge.
+    ///
+    /// An ordinary first attempt cannot have an earlier call, so it sends no request here. The
+    /// field `Intent::may_have_earlier_call` explains when an attempt has to ask.
+    async fn look_up(
+        &self,
+        gateway: &dyn Gateway,
+        intent: &Intent,
+    ) -> Result<Option<Charge>, HandlerError> {
+        if !intent.may_have_earlier_call {
+            return Ok(None);
+        }
+        let result = gateway.look_up(&intent.query()).await;
+        // If a shop's first key is mistyped, the intent would name a charge that no account knows, and
+        // `guard` would take the right key for another account.
+        if result == Err(GatewayError::WrongKey)
+            && !store::has_real_charge(&self.settlement.db).await?
+        {
+            self.intents.withdraw(intent).await?;
+        }
+        result.map_err(GatewayError::retry)
     }
 
     /// Asks the gateway for the money. `prepared_id` names a charge that an earlier call has
@@ -136,7 +159,7 @@ impl ChargeHandler {
             Err(GatewayError::Rejected(reason)) => self.on_rejection(intent, reason).await,
             // The request has had no effect. If there was no other request for this order,
             // `withdraw` deletes the intent, which saves the retry a look-up.
-            Err(error @ GatewayError::Unavailable { .. }) => {
+            Err(error @ (GatewayError::Unavailable { .. } | GatewayError::WrongKey)) => {
                 self.intents.withdraw(intent).await?;
                 Err(error.retry())
             }
@@ -167,34 +190,29 @@ impl ChargeHandler {
             Some(_) => Ok(Report::NoChargeYet(reason)),
         }
     }
-}
 
-/// Returns the charge that an earlier call has made for this order, if there is such a charge.
-///
-/// An ordinary first attempt cannot have an earlier call, so it sends no request here. The field
-/// `Intent::may_have_earlier_call` explains when an attempt has to ask.
-async fn look_up(gateway: &dyn Gateway, intent: &Intent) -> Result<Option<Charge>, GatewayError> {
-    if !intent.may_have_earlier_call {
-        return Ok(None);
-    }
-    gateway.look_up(&intent.query()).await
-}
-
-/// Finds the outcome of an order for which no charge may start any more, because `PAYMENT_DEADLINE`
-/// has passed or the intent is written off.
-///
-/// If an earlier call has made a charge, the payment takes its status from that charge. Otherwise the
-/// order is declined, and `settlement` refunds any money that turns up later.
-async fn give_up(gateway: &dyn Gateway, intent: &Intent) -> Result<Report, HandlerError> {
-    let reason = EXPIRED.to_owned();
-    if intent.is_written_off {
-        return Ok(Report::NoChargeYet(reason));
-    }
-    match look_up(gateway, intent).await {
-        Ok(Some(charge)) => Ok(Report::Charge(charge)),
-        Ok(None) if intent.may_have_earlier_call => Ok(Report::NoChargeYet(reason)),
-        Ok(None) => Ok(Report::NoCharge(reason)),
-        Err(error) if intent.may_be_paid() => Err(error.retry()),
-        Err(error) => Ok(Report::Expired(error.to_string())),
+    /// Finds the outcome of an order for which no charge may start any more, because
+    /// `PAYMENT_DEADLINE` has passed or the intent is written off.
+    ///
+    /// If an earlier call has made a charge, the payment takes its status from that charge.
+    /// Otherwise the order is declined, and `settlement` refunds any money that turns up later.
+    async fn give_up(
+        &self,
+        gateway: &dyn Gateway,
+        intent: &Intent,
+    ) -> Result<Report, HandlerError> {
+        let reason = EXPIRED.to_owned();
+        if intent.is_written_off {
+            return Ok(Report::NoChargeYet(reason));
+        }
+        if !intent.may_have_earlier_call {
+            return Ok(Report::NoCharge(reason));
+        }
+        match gateway.look_up(&intent.query()).await {
+            Ok(Some(charge)) => Ok(Report::Charge(charge)),
+            Ok(None) => Ok(Report::NoChargeYet(reason)),
+            Err(error) if intent.may_be_paid() => Err(error.retry()),
+            Err(error) => Ok(Report::Expired(error.to_string())),
+        }
     }
 }

@@ -377,8 +377,8 @@ pub enum GatewayError {
     /// request for the same payment may still have succeeded.
     #[error("the gateway rejected the request: {0}")]
     Rejected(String),
-    /// The request has certainly had no effect, because there was no connection, or because the
-    /// provider has turned it away for its rate limit or its API key.
+    /// The request has certainly had no effect, because there was no connection or because a rate
+    /// limit turned the request away.
     #[error("the gateway is unavailable: {reason}")]
     Unavailable {
         /// What went wrong, in words for an operator.
@@ -386,6 +386,9 @@ pub enum GatewayError {
         /// How long the provider asks the service to wait, as in a `Retry-After` header.
         retry_after: Option<Duration>,
     },
+    /// The provider does not accept the API key, so the request has certainly had no effect.
+    #[error("the gateway responds with 401, so check GATEWAY_API_KEY")]
+    WrongKey,
     /// The request may have had an effect. This variant covers every other failure, such as a
     /// timeout, a 500, or a mistake on our side such as a wrong path.
     #[error("the gateway call failed: {reason}")]
@@ -411,7 +414,7 @@ impl GatewayError {
             Self::Unavailable { retry_after, .. } | Self::InDoubt { retry_after, .. } => {
                 *retry_after
             }
-            Self::Rejected(_) => None,
+            Self::Rejected(_) | Self::WrongKey => None,
         }
     }
 

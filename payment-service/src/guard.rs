@@ -131,7 +131,7 @@ impl Account {
             return Ok(());
         }
         // A gateway can keep failing for one charge, for example after it has erased that customer.
-        // So we ask for all at once, and an error counts only if no other answer decides.
+        // So we ask for all at once, and the errors count only if they outnumber the missing charges.
         let look_up = async |charge: &KnownCharge| {
             let query = ChargeQuery::recorded(charge.payment_id, charge.charge_id.as_deref());
             (
@@ -140,19 +140,19 @@ impl Account {
             )
         };
         let mut answers: FuturesUnordered<_> = history.charges.iter().map(look_up).collect();
-        let mut lacks_a_charge = false;
-        let mut last_error = None;
+        let mut missing = 0;
+        let mut errors = Vec::new();
         while let Some((must_exist, answer)) = answers.next().await {
             match answer {
                 Ok(Some(_)) => return Ok(()),
-                Ok(None) => lacks_a_charge |= must_exist,
-                Err(error) => last_error = Some(error),
+                Ok(None) => missing += usize::from(must_exist),
+                Err(error) => errors.push(error),
             }
         }
-        match last_error {
-            Some(error) if !lacks_a_charge => Err(Refusal::Unanswered(error.to_string())),
-            _ => Err(Refusal::OtherAccount),
+        if errors.len() > missing {
+            return Err(Refusal::Unanswered(errors[0].to_string()));
         }
+        Err(Refusal::OtherAccount)
     }
 
     pub async fn is_recorded(&self, db: impl PgExecutor<'_>) -> sqlx::Result<bool> {

@@ -273,3 +273,12 @@ pub async fn find_by_charge(db: &PgPool, charge_id: &str) -> sqlx::Result<Option
         None => Ok(None),
     }
 }
+
+/// Returns true if any payment has a charge at another gateway than the sandbox.
+pub async fn has_real_charge(db: &PgPool) -> sqlx::Result<bool> {
+    sqlx::query_scalar!(
+        r#"SELECT EXISTS (SELECT FROM payments WHERE charge_id NOT LIKE 'sandbox-%') AS "exists!""#
+    )
+    .fetch_one(db)
+    .await
+}

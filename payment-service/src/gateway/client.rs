@@ -121,12 +121,10 @@ async fn send_up_to(request: RequestBuilder, max_bytes: usize) -> Result<Respons
         .map_err(|error| transport_error(&error))?;
     let status = response.status();
     let retry_after = retry_after(response.headers());
-    // A provider turns both away before it does any work. If a 401 counted as in doubt, a mistyped
-    // first key would leave intents that no account knows, and the right key would then be refused.
-    if matches!(
-        status,
-        StatusCode::TOO_MANY_REQUESTS | StatusCode::UNAUTHORIZED
-    ) {
+    if status == StatusCode::UNAUTHORIZED {
+        return Err(GatewayError::WrongKey);
+    }
+    if status == StatusCode::TOO_MANY_REQUESTS {
         return Err(GatewayError::Unavailable {
             reason: status.to_string(),
             retry_after,

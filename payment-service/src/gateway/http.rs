@@ -172,7 +172,7 @@ fn trace_headers() -> HeaderMap {
     headers
 }
 
-/// Returns `Rejected` if the gateway refuses the request itself, with 400, 402 or 422. A 401 or a
+/// Returns `Rejected` if the gateway refuses the request itself, with 400, 402 or 422. A 403 or a
 /// 404 points to a mistake in our settings, so such a response must not decline an order.
 fn check_rejection(
     response: &Response,

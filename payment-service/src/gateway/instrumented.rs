@@ -105,7 +105,7 @@ async fn observe<T>(
 fn error_type(error: &GatewayError) -> Option<&'static str> {
     match error {
         GatewayError::Rejected(_) => None,
-        GatewayError::Unavailable { .. } => Some("unavailable"),
+        GatewayError::Unavailable { .. } | GatewayError::WrongKey => Some("unavailable"),
         GatewayError::InDoubt { .. } => Some("in_doubt"),
     }
 }

@@ -186,21 +186,26 @@ async fn the_first_real_gateway_and_its_new_key_need_no_confirmation() {
 
 #[tokio::test]
 async fn the_orders_of_a_mistyped_first_key_are_paid_once_the_key_is_corrected() {
-    let gateway = MockGateway::start(|call| match call.headers["authorization"].as_bytes() {
-        b"Bearer right" => Reply::Done,
-        _ => Reply::Status(401),
-    });
-    let gateway = gateway.await;
+    let gateway = MockGateway::start(|_| Reply::Done)
+        .await
+        .with_api_key("right");
     let with_key = |key| [(URL, gateway.url()), ("GATEWAY_API_KEY", key)];
     let pair = Pair::start().await;
     paid(&pair).await;
     stop(&pair.payments[0]).await;
+    // As after a restart of the database, this order's attempts begin with a look-up.
+    let mut orders = vec![pair.place(100, "EUR").await.id];
+    run(
+        &pair.payments_db,
+        "UPDATE inbox_epochs SET first_seen_at = now()",
+    )
+    .await;
     let mistyped = start(&pair, &with_key("rihgt")).await;
-    let mut orders = Vec::new();
-    for _ in 0..5 {
-        let order = pair.place(100, "EUR").await.id;
-        await_waiting(&pair, order, "401").await;
-        orders.push(order);
+    for _ in 0..4 {
+        orders.push(pair.place(100, "EUR").await.id);
+    }
+    for order in &orders {
+        await_waiting(&pair, *order, "401").await;
     }
     stop(&mistyped).await;
 

@@ -332,11 +332,7 @@ async fn only_the_customers_input_declines_an_order() {
         GatewayError::Rejected("payment_method_needs_customer".to_owned())
     );
     let wrong_key = json!({"type": "invalid_request_error", "message": "Invalid API Key provided: sk_test_***pted"});
-    let error = create(401, wrong_key).await;
-    assert!(
-        matches!(&error, GatewayError::Unavailable { reason, .. } if !reason.contains("sk_")),
-        "{error:?}"
-    );
+    assert_eq!(create(401, wrong_key).await, GatewayError::WrongKey);
     for (status, error) in [
         (
             400,
@@ -443,6 +439,13 @@ async fn only_a_lost_dispute_over_all_that_is_left_returns_the_money() {
             false,
             0,
             ChargeStatus::Refunded,
+        ),
+        (
+            "prevented resolution",
+            250,
+            false,
+            250,
+            ChargeStatus::Captured,
         ),
         ("prevented block", 500, true, 0, ChargeStatus::Captured),
     ] {

@@ -71,7 +71,16 @@ fn returned_beyond(amount: i64, refunds: &[Refund], disputes: &[Dispute]) -> i64
 /// A bank converts a dispute at another exchange rate than the charge, so a dispute over nine tenths
 /// of what is left counts as one over all of it.
 fn status_after_capture(amount: i64, refunds: &[Refund], disputes: &[Dispute]) -> ChargeStatus {
-    let lost = disputes.iter().filter(|dispute| dispute.is_lost());
+    // Stripe may list the money of a resolution as a refund too, and it must not count twice.
+    let is_listed_as_refund = |dispute: &Dispute| {
+        dispute.status == "prevented"
+            && refunds
+                .iter()
+                .any(|refund| refund.amount == dispute.amount && refund.status == "succeeded")
+    };
+    let lost = disputes
+        .iter()
+        .filter(|dispute| dispute.is_lost() && !is_listed_as_refund(dispute));
     let lost: i64 = lost.map(|dispute| dispute.amount).sum();
     let is_all_back = |statuses| 10 * lost >= 9 * (amount - sum_of(refunds, statuses));
     if is_all_back(&["succeeded"]) {
