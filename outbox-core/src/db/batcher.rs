@@ -35,7 +35,7 @@ const SLOW_BATCH: Duration = Duration::from_millis(250);
 
 /// Turns single calls into batches.
 ///
-/// An item that arrives alone is processed at once, and does not wait for other items. Batches form
+/// An item that arrives while no batch runs is processed at once, and waits for nobody. Batches form
 /// under load: if 30 callers submit an item while earlier batches are still running, those 30 items
 /// become the next batch.
 ///

@@ -21,7 +21,7 @@ const MIGRATION_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-const SETTINGS: [&str; 4] = [
+const SETTINGS: [&str; 3] = [
     "statement_timeout = '15min'",
     // A change of a table waits for its readers, and all later statements wait for the change. A
     // short timeout unblocks them. But the timeout must be above `deadlock_timeout`, by default one
@@ -29,9 +29,6 @@ const SETTINGS: [&str; 4] = [
     "lock_timeout = '1500ms'",
     // This releases the locks if the network drops the connection.
     "idle_in_transaction_session_timeout = '1min'",
-    // A migration has no tenant, so a policy would hide every row from its `UPDATE`, and the migration
-    // would count as done. With this setting, such a statement fails.
-    "row_security = off",
 ];
 
 const LOCK: &str = "SELECT pg_advisory_xact_lock(hashtext('outbox-core migrations'))";
@@ -145,7 +142,7 @@ async fn run_next(
     deadline: Instant,
 ) -> Result<bool, SetupError> {
     let mut tx = connection.begin().await?;
-    sqlx::raw_sql(AssertSqlSafe(set_all("SET LOCAL") + LOCK))
+    sqlx::raw_sql(AssertSqlSafe(set_all(true) + LOCK))
         .execute(&mut *tx)
         .await?;
     let Some(next) = first_pending(&mut tx, all).await? else {
@@ -203,7 +200,7 @@ async fn run_without_transaction(
         )));
     }
     // A statement with `CONCURRENTLY` holds up no reads or writes while it waits.
-    sqlx::raw_sql(AssertSqlSafe(set_all("SET") + "SET lock_timeout = 0"))
+    sqlx::raw_sql(AssertSqlSafe(set_all(false) + "SET lock_timeout = 0"))
         .execute(&mut *connection)
         .await?;
     // We poll, because the build of an index waits for all older statements. If one of those were
@@ -283,10 +280,18 @@ async fn try_lock_session(connection: &mut PgConnection) -> sqlx::Result<bool> {
         .await
 }
 
-fn set_all(command: &str) -> String {
-    SETTINGS
-        .map(|setting| format!("{command} {setting}; "))
-        .concat()
+/// Returns the statements that give a migration its settings, for its transaction or its session.
+fn set_all(is_local: bool) -> String {
+    let command = if is_local { "SET LOCAL" } else { "SET" };
+    let settings = SETTINGS.map(|setting| format!("{command} {setting}; "));
+    // A migration has no tenant, so a policy would hide every row from its `UPDATE`, and the migration
+    // would count as done. With `row_security` off, such a statement fails. A role that a policy lets see
+    // all rows says so by setting the value itself.
+    format!(
+        "{}SELECT set_config(name, 'off', {is_local}) FROM pg_settings
+         WHERE name = 'row_security' AND source NOT IN ('user', 'database user', 'client'); ",
+        settings.concat()
+    )
 }
 
 /// Fails with [`SetupError::Unsupported`] if two of `migrations` have the same number, or if the

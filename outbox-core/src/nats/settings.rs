@@ -28,6 +28,9 @@ pub(crate) fn difference(stream: &Stream, wanted: &StreamConfig) -> Option<Strin
     {
         flags.push(format!("--max-bytes {size}MB"));
     }
+    if wanted.max_bytes.is_none() && actual.max_bytes > 0 {
+        flags.push("--max-bytes=-1".to_owned());
+    }
     if actual.duplicate_window != wanted.duplicate_window {
         flags.push(format!("--dupe-window {:?}", wanted.duplicate_window));
     }

@@ -40,9 +40,12 @@ const GROUP_LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '100ms'; ";
 ///
 /// # What a group shares
 ///
-/// A group waits at most 100 ms for a lock, and a request that runs alone waits as long as any other
-/// transaction. A setting such as a tenant's would hold for the whole group, so use none. The log lines
-/// and spans of a group belong to none of its requests.
+/// A setting such as a tenant's would hold for the whole group, so use none. The log lines and spans of a
+/// group belong to none of its requests.
+///
+/// Begin your transaction on the `Outbox` that your function gets. A group then waits at most 100 ms for
+/// a lock, while a request that runs alone waits as long as any other transaction, and no group is
+/// repeated after its commit. A statement straight on the pool has neither protection.
 ///
 /// # Examples
 ///
@@ -123,7 +126,7 @@ where
     }
 
     /// Returns the result of `request` when its transaction has ended. If you stop waiting, the
-    /// request's group still runs to its end.
+    /// other requests of its group are not affected, and your own may or may not commit.
     ///
     /// # Errors
     /// The error that your function has returned for this request alone, or [`Error::Group`]. A run of

@@ -227,6 +227,17 @@ async fn a_migration_changes_the_rows_of_all_tenants_or_fails() {
                          UPDATE orders SET note = 'new'; RESET ROLE";
     run_migrations(&db, &migrator(without_force)).await.unwrap();
     await_rows(&db, "SELECT note FROM orders", &["new"; 3]).await;
+
+    let all_tenants = "TRUNCATE _sqlx_migrations; UPDATE orders SET note = '';
+                       ALTER TABLE orders FORCE ROW LEVEL SECURITY;
+                       CREATE POLICY all_tenants ON orders USING (current_user = 'pg_monitor')";
+    run(&db, all_tenants).await;
+    let options = db.connect_options().as_ref().clone();
+    let exempt = PgPoolOptions::new().connect_lazy_with(options.options([("row_security", "on")]));
+    run_migrations(&exempt, &migrator(under_the_policy))
+        .await
+        .unwrap();
+    await_rows(&db, "SELECT note FROM orders", &["new"; 3]).await;
 }
 
 #[tokio::test]

@@ -231,7 +231,12 @@ async fn a_deploy_raises_the_streams_age_where_it_may_and_shows_each_other_diffe
             90,
             "--max-bytes 4MB --dupe-window 600s --replicas 3",
         ),
-        (&raised[..1], may_not_update, 7, "--max-age 7776000s"),
+        (
+            &raised[..1],
+            may_not_update,
+            7,
+            "--max-age 7776000s --max-bytes=-1",
+        ),
         (
             &lowered,
             "",
