@@ -65,13 +65,17 @@ pub async fn insert(
 ) -> Result<Vec<Option<IntentRow>>, Error> {
     // `least` makes the deadline count from now if the event has no time, or a time in the future. The
     // rows are sorted, so that two instances with copies of the same events cannot deadlock.
+    //
+    // The `SELECT` around $1 hides the number of intents from the planner. Otherwise PostgreSQL would plan
+    // the statement again for each small group, which takes as long as running it.
     let rows = sqlx::query_as!(
         IntentRow,
         r#"
         INSERT INTO charge_intents AS intent
             (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence, ordered_at)
         SELECT payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence, least(ordered_at, now())
-        FROM unnest($1::uuid[], $2::uuid[], $3::bigint[], $4::text[], $5::text[], $6::bigint[], $7::timestamptz[], $8::text[])
+        FROM unnest((SELECT $1::uuid[]), $2::uuid[], $3::bigint[], $4::text[], $5::text[], $6::bigint[], $7::timestamptz[],
+                    $8::text[])
              AS new (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence, ordered_at, fingerprint)
         WHERE NOT order_has_payment(new.order_id) AND new.fingerprint IN (SELECT fingerprint FROM accepted_gateways)
         ORDER BY payment_id

@@ -24,9 +24,10 @@ const MAX_QUEUED: usize = 4 * MAX_BATCH;
 /// That is how batches grow with the load, without a timer.
 const MAX_CONCURRENCY: usize = 2;
 
-/// While one batch runs, the next one gathers items until that batch has ended, but at most this long.
-/// If it started at once, a burst would be split into one batch of a few items and one of the rest, and
-/// a small batch costs nearly as much as a large one.
+/// A batch of this size shows that the process is under load. The next batch then gathers items until
+/// that one has ended, but at most for `MAX_GATHERING`, because a small batch costs nearly as much as a
+/// large one.
+const GATHERING_THRESHOLD: usize = 8;
 const MAX_GATHERING: Duration = Duration::from_millis(50);
 
 /// A batch that runs longer than this stops counting towards `MAX_CONCURRENCY`. Otherwise two
@@ -35,7 +36,7 @@ const SLOW_BATCH: Duration = Duration::from_millis(250);
 
 /// Turns single calls into batches.
 ///
-/// An item that arrives while no batch runs is processed at once, and waits for nobody. Batches form
+/// An item that arrives alone is processed at once, and does not wait for other items. Batches form
 /// under load: if 30 callers submit an item while earlier batches are still running, those 30 items
 /// become the next batch.
 ///
@@ -95,17 +96,21 @@ impl<T: Send + 'static, R: Send + 'static, E: Send + Sync + 'static> Batcher<T, 
         tokio::spawn(async move {
             let mut batches = JoinSet::new();
             let slots = Arc::new(Semaphore::new(MAX_CONCURRENCY));
+            let mut last_size = 0;
             while let Ok(slot) = Arc::clone(&slots).acquire_owned().await
                 && let Some(first) = receiver.recv().await
             {
-                // The other slot is free as soon as no batch runs.
-                drop(timeout(MAX_GATHERING, slots.acquire()).await);
+                if last_size >= GATHERING_THRESHOLD {
+                    // The other slot is free as soon as no batch runs.
+                    drop(timeout(MAX_GATHERING, slots.acquire()).await);
+                }
                 // Let the callers that are runnable right now submit their items, so that they join
                 // this batch.
                 tokio::task::yield_now().await;
                 let batch =
                     std::iter::once(first).chain(std::iter::from_fn(|| receiver.try_recv().ok()));
                 let (items, replies): (Vec<T>, Vec<Reply<R, E>>) = batch.take(MAX_BATCH).unzip();
+                last_size = items.len();
                 let results = work(items);
                 // A `JoinSet` keeps finished tasks until they are joined, so clear them out.
                 while batches.try_join_next().is_some() {}
@@ -170,7 +175,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_items_that_arrive_during_a_batch_form_the_next_one() {
+    async fn items_gather_behind_a_large_batch_but_not_behind_a_small_one() {
         let batcher = Batcher::<_, _, ()>::spawn(async |items: Vec<()>| {
             tokio::time::sleep(Duration::from_millis(20)).await;
             Ok(vec![items.len(); items.len()])
@@ -181,8 +186,10 @@ mod tests {
         };
         assert_eq!(
             join_all([0, 5, 10, 15].map(submit_after)).await,
-            [1, 3, 3, 3]
+            [1, 1, 2, 2]
         );
+        let behind_eight = join_all([0, 0, 0, 0, 0, 0, 0, 0, 5, 10, 15].map(submit_after)).await;
+        assert_eq!(behind_eight[7..], [8, 3, 3, 3]);
     }
 
     #[tokio::test]
