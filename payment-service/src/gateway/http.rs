@@ -187,20 +187,12 @@ fn check_rejection(
     }
     // Only the protocol's `reason` shows that the gateway itself has answered. An HTML page, or JSON
     // such as `{"message": "Bad Request"}`, comes from a proxy on the way, and says nothing about the order.
-    let Ok(Rejection { reason }) = serde_json::from_slice(&response.body) else {
-        let status = response.status;
-        return Err(GatewayError::in_doubt(format!(
-            "{status} without the field reason"
-        )));
-    };
-    Err(GatewayError::Rejected(
-        clean(&reason).unwrap_or_else(|| response.status.to_string()),
-    ))
-}
-
-#[derive(Deserialize)]
-struct Rejection {
-    reason: String,
+    let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
+    let status = response.status;
+    Err(match body["reason"].as_str().map(str::trim) {
+        None | Some("") => GatewayError::in_doubt(format!("{status} without a reason")),
+        Some(reason) => GatewayError::Rejected(clean(reason).unwrap_or(status.to_string())),
+    })
 }
 
 /// Makes a reason safe to store and to publish. The payment method is removed, because providers

@@ -88,7 +88,7 @@ services:
       PGHOST: postgres
       PGUSER: postgres
       PGPASSWORD: postgres
-      RELAYS: ${RELAY:-} ${SEPARATE_RELAY:-} # only with cdc may the roles for replication log in: see docs/cdc.md
+      RELAYS: ${RELAY:-} ${SEPARATE_RELAY:-} # only with cdc may the roles for replication log in
       # One line for each service:
     volumes:
       - ./deploy/postgres:/databases:ro,z # with SELinux, a container can read only the mounts that have `z`

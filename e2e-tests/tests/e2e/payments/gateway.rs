@@ -311,13 +311,15 @@ async fn the_error_page_of_a_proxy_declines_no_order() {
         (1, 1) => Reply::FromProxy(400, ""),
         (1, 2) => Reply::FromProxy(400, r#"{"message": "Bad Request"}"#),
         (1, 3) => Reply::FromProxy(400, r#"{"error": {"code": "bad_header"}, "reason": null}"#),
+        (1, 4) => Reply::FromProxy(400, r#"["Bad Request"]"#),
+        (1, 5) => Reply::FromProxy(400, r#"{"reason": ""}"#),
         (1, status) => Reply::FromProxy(status as u16, "<html><h1>Bad Request</h1></html>"),
         _ => Reply::Done,
     })
     .await;
     let pair = pair(gateway.url()).start().await;
 
-    let orders = place_all(&pair, [1, 2, 3, 400, 402, 422]).await;
+    let orders = place_all(&pair, [1, 2, 3, 4, 5, 400, 402, 422]).await;
 
     await_statuses(&pair, &orders, "paid").await;
     assert_eq!(gateway.effects().len(), orders.len());

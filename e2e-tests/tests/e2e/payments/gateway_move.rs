@@ -238,6 +238,23 @@ async fn an_error_for_the_newest_charge_alone_decides_no_check() {
 }
 
 #[tokio::test]
+async fn an_operator_can_confirm_a_new_key_if_the_only_charge_keeps_failing() {
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    let pair = pair(&gateway).start().await;
+    let only = paid(&pair).await.id;
+    gateway.erase(event_of(&pair, only, "OrderCreated").await);
+    stop(&pair.payments[0]).await;
+    let new_address = format!("{}/v2", gateway.url());
+    let service = start(&pair, &[(URL, &new_address)]).await;
+    await_readiness(&service, 503, IS_OTHER_ACCOUNT).await;
+
+    let confirmed = confirm_move(&pair, &new_address, &["--yes"]).await;
+
+    assert!(confirmed.out.contains("is confirmed"), "{confirmed:?}");
+    paid(&pair).await;
+}
+
+#[tokio::test]
 async fn an_instance_with_the_real_settings_does_not_undo_a_move_to_the_sandbox() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = pair(&gateway).start().await;
