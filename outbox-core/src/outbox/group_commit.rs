@@ -80,8 +80,11 @@ const GROUP_LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '100ms'; ";
 pub struct GroupCommit<T, R, E> {
     writer: Arc<Writer<T, R, E>>,
     /// `None` if each request is a group of its own.
-    batcher: Option<Batcher<(T, Span), Reply<T, R>, E>>,
+    batcher: Option<Groups<T, R, E>>,
 }
+
+/// Each request comes with its span, in which it runs if it is alone.
+type Groups<T, R, E> = Batcher<(T, Span), Reply<T, R>, E>;
 
 /// The application's function, and the outbox that it writes to.
 struct Writer<T, R, E> {
