@@ -68,7 +68,7 @@ pub fn routes(state: &AppState, new_orders: NewOrders) -> OpenApiRouter {
     })),
     params((
         "idempotency-key" = String, Header, max_length = 255, pattern = "^[!-~]+$",
-        description = "A random value, such as a UUID. The order's first event carries it.",
+        description = "A random value, such as a UUID. By default it expires after a day, and a repeat then places a new order. The order's first event carries it.",
         example = "5d1c0b7a-92e4-4f6b-8a35-c07e19d4b2f8",
     )),
     responses((status = CREATED, body = Order, description = "The order.", headers(

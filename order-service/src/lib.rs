@@ -27,7 +27,7 @@ use std::process::ExitCode;
 
 use outbox_core::{GroupCommit, Handlers, Outbox, Subscription};
 use service_kit::config::Switch;
-use service_kit::{Service, StartError};
+use service_kit::{Database, Service, StartError};
 
 use crate::config::{Command, Config};
 use crate::handler::{PaymentCaptured, PaymentDeclined, PaymentEventHandler, PaymentRefunded};
@@ -51,7 +51,8 @@ pub fn run() -> ExitCode {
 /// The commands `migrate` and `health` do not call this function.
 async fn start(service: Service, config: Config) -> Result<ExitCode, StartError> {
     if let Some(Command::Cancel(options)) = &config.command {
-        return cancel::run(&config.service, options).await;
+        let database = Database::new(&config.service, SERVICE)?;
+        return Ok(database.run(|db| cancel::run(db, options)).await);
     }
 
     let key_retention = config.idempotency_retention;

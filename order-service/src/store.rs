@@ -14,36 +14,6 @@ use uuid::Uuid;
 use crate::events::Money;
 use crate::order::{Order, Request, Status};
 
-/// A row of `orders`. `query_as!` fills only flat structs, so the row cannot be read straight into
-/// an `Order`, whose total is nested.
-struct Row {
-    id: Uuid,
-    customer_id: Uuid,
-    status: Status,
-    amount: i64,
-    currency: String,
-    version: i64,
-    created_at: OffsetDateTime,
-    updated_at: OffsetDateTime,
-}
-
-impl From<Row> for Order {
-    fn from(row: Row) -> Self {
-        Self {
-            id: row.id,
-            customer_id: row.customer_id,
-            status: row.status,
-            total: Money {
-                amount: row.amount,
-                currency: row.currency,
-            },
-            version: row.version,
-            created_at: row.created_at,
-            updated_at: row.updated_at,
-        }
-    }
-}
-
 /// Inserts a pending order at version 1 for each request, together with its idempotency key. Returns
 /// the orders in the order of `requests`, with `None` for a request whose key or id is taken.
 ///
@@ -58,7 +28,7 @@ pub(crate) async fn insert(
     //
     // An id is taken only if an operator has inserted a lost order by hand, before the repairer.
     let rows = sqlx::query_as!(
-        Row,
+        Order,
         r#"
         WITH new AS (
             SELECT * FROM unnest($1::uuid[], $2::text[], $3::jsonb[], $4::timestamptz[], $5::uuid[], $6::bigint[], $7::text[])
@@ -74,7 +44,7 @@ pub(crate) async fn insert(
         FROM new
         WHERE key IS NULL OR id IN (SELECT order_id FROM claimed)
         ON CONFLICT (id) DO NOTHING
-        RETURNING id, customer_id, status AS "status: Status", amount, currency, version, created_at, updated_at
+        RETURNING id, customer_id, status AS "status: Status", (amount, currency) AS "total!: Money", version, created_at, updated_at
         "#,
         &column(requests, |request| request.id),
         &column(requests, |request| request.key.as_deref()) as _,
@@ -89,9 +59,10 @@ pub(crate) async fn insert(
     // Add a rule: write what else belongs to the orders in `rows` here, such as the stock that they
     // take. The repairer then makes those writes again too, so refuse no order in this function.
     outbox_core::crash_point!("order.after_insert");
-    let mut rows: HashMap<Uuid, Row> = rows.into_iter().map(|row| (row.id, row)).collect();
-    let orders = requests.iter().map(|request| rows.remove(&request.id));
-    Ok(orders.map(|row| row.map(Order::from)).collect())
+    let mut rows: HashMap<Uuid, Order> = rows.into_iter().map(|row| (row.id, row)).collect();
+    Ok(Vec::from_iter(
+        requests.iter().map(|it| rows.remove(&it.id)),
+    ))
 }
 
 /// Saves an order that [`lock`] has returned, and returns its new `updated_at`. Every change of an
@@ -109,15 +80,14 @@ pub(crate) async fn update(tx: &mut PgConnection, order: &Order) -> sqlx::Result
 
 pub(crate) async fn find(db: impl PgExecutor<'_>, id: Uuid) -> sqlx::Result<Option<Order>> {
     sqlx::query_as!(
-        Row,
+        Order,
         r#"
-        SELECT id, customer_id, status AS "status: Status", amount, currency, version, created_at, updated_at
+        SELECT id, customer_id, status AS "status: Status", (amount, currency) AS "total!: Money", version, created_at, updated_at
         FROM orders
         WHERE id = $1
         "#,
         id,
     )
-    .map(Order::from)
     .fetch_optional(db)
     .await
 }
@@ -130,16 +100,15 @@ pub(crate) async fn find(db: impl PgExecutor<'_>, id: Uuid) -> sqlx::Result<Opti
 /// the events of an order commit in the order of their sequences.
 pub(crate) async fn lock(tx: &mut PgConnection, id: Uuid) -> sqlx::Result<Option<Order>> {
     sqlx::query_as!(
-        Row,
+        Order,
         r#"
-        SELECT id, customer_id, status AS "status: Status", amount, currency, version, created_at, updated_at
+        SELECT id, customer_id, status AS "status: Status", (amount, currency) AS "total!: Money", version, created_at, updated_at
         FROM orders
         WHERE id = $1
         FOR UPDATE
         "#,
         id,
     )
-    .map(Order::from)
     .fetch_optional(tx)
     .await
 }
@@ -175,71 +144,33 @@ impl Cursor {
 
 /// Lists up to `limit` orders after the cursor, newest first.
 ///
-/// `orders` has an index by customer, an index by status and an index by time alone. Each index has
-/// its own query here, so that PostgreSQL can keep a separate plan for each index.
+/// `orders` has an index by customer, an index by status and an index by time alone. One prepared plan
+/// cannot choose among them, so each has a branch here, and only the branch that fits the filter runs.
 pub(crate) async fn list(
     db: &PgPool,
     filter: &Filter,
     from: Cursor,
     limit: i64,
 ) -> sqlx::Result<Vec<Order>> {
-    match (filter.customer_id, filter.status) {
-        (Some(customer_id), status) => {
-            sqlx::query_as!(
-                Row,
-                r#"
-                SELECT id, customer_id, status AS "status: Status", amount, currency, version, created_at, updated_at
-                FROM orders
-                WHERE customer_id = $1 AND ($2::text IS NULL OR status = $2) AND (created_at, id) < ($3, $4)
-                ORDER BY created_at DESC, id DESC
-                LIMIT $5
-                "#,
-                customer_id,
-                status as Option<Status>,
-                from.created_at,
-                from.id,
-                limit,
-            )
-            .map(Order::from)
-            .fetch_all(db)
-            .await
-        }
-        (None, Some(status)) => {
-            sqlx::query_as!(
-                Row,
-                r#"
-                SELECT id, customer_id, status AS "status: Status", amount, currency, version, created_at, updated_at
-                FROM orders
-                WHERE status = $1 AND (created_at, id) < ($2, $3)
-                ORDER BY created_at DESC, id DESC
-                LIMIT $4
-                "#,
-                status as Status,
-                from.created_at,
-                from.id,
-                limit,
-            )
-            .map(Order::from)
-            .fetch_all(db)
-            .await
-        }
-        (None, None) => {
-            sqlx::query_as!(
-                Row,
-                r#"
-                SELECT id, customer_id, status AS "status: Status", amount, currency, version, created_at, updated_at
-                FROM orders
-                WHERE (created_at, id) < ($1, $2)
-                ORDER BY created_at DESC, id DESC
-                LIMIT $3
-                "#,
-                from.created_at,
-                from.id,
-                limit,
-            )
-            .map(Order::from)
-            .fetch_all(db)
-            .await
-        }
-    }
+    sqlx::query_as!(
+        Order,
+        r#"
+        WITH older AS NOT MATERIALIZED (SELECT * FROM orders WHERE (created_at, id) < ($3, $4))
+        SELECT id AS "id!", customer_id AS "customer_id!", status AS "status!: Status", (amount, currency) AS "total!: Money",
+               version AS "version!", created_at AS "created_at!", updated_at AS "updated_at!"
+        FROM (
+            (SELECT * FROM older WHERE customer_id = $1 AND ($2::text IS NULL OR status = $2) ORDER BY created_at DESC, id DESC LIMIT $5)
+            UNION ALL (SELECT * FROM older WHERE $1 IS NULL AND status = $2 ORDER BY created_at DESC, id DESC LIMIT $5)
+            UNION ALL (SELECT * FROM older WHERE $1 IS NULL AND $2 IS NULL ORDER BY created_at DESC, id DESC LIMIT $5)
+        ) page
+        ORDER BY created_at DESC, id DESC
+        "#,
+        filter.customer_id,
+        filter.status as Option<Status>,
+        from.created_at,
+        from.id,
+        limit,
+    )
+    .fetch_all(db)
+    .await
 }

@@ -17,7 +17,7 @@ pub fn stream() -> StreamSpec {
 }
 
 /// An amount in integer minor units of a currency.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema, sqlx::Type)]
 pub struct Money {
     /// From 1 to 2^53 - 1, which every JSON reader keeps exact.
     #[schema(minimum = 1, maximum = 9007199254740991_i64, examples(12500))]

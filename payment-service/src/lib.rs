@@ -34,17 +34,17 @@ mod store;
 mod tests;
 mod webhook;
 
+use std::io::{Write, stderr};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{CallLimits, Handlers};
-use service_kit::{AppState, Service, StartError};
+use service_kit::{AppState, Database, Service, StartError};
 
 use crate::charge::ChargeHandler;
 use crate::config::{Command, Config};
-use crate::guard::Guard;
-use crate::monitor::Monitor;
+use crate::guard::{Account, Guard};
 use crate::operator::{audit, confirm_move, write_off};
 use crate::orders::{OrderCancelled, OrderCreated};
 use crate::refund::RefundHandler;
@@ -66,19 +66,11 @@ pub fn run() -> ExitCode {
 /// Adds the parts of the service that may depend on its settings, and serves until the shutdown.
 /// The commands `migrate` and `health` do not reach this function, so they need no gateway.
 async fn start(service: Service, config: Config) -> Result<ExitCode, StartError> {
-    if let Some(Command::WriteOff(options)) = &config.command {
-        return write_off::run(&config.service, options).await;
+    if let Some(command) = &config.command {
+        return run_command(command, &config).await;
     }
     let guard = Arc::new(Guard::new(config.gateway()?)?);
-    let account = guard.unchecked();
-    if let Some(Command::Audit(options)) = &config.command {
-        return audit::run(&config.service, &*account.gateway, options).await;
-    }
-    if let Some(Command::ConfirmMove(options)) = &config.command {
-        return confirm_move::run(&config.service, &account, options).await;
-    }
-
-    let is_sandbox = account.is_sandbox;
+    let is_sandbox = guard.unchecked().is_sandbox;
     let limits = call_limits(&config, is_sandbox);
     let prefetch = config.service.consumer_config().prefetch;
     let settlement = {
@@ -97,7 +89,7 @@ async fn start(service: Service, config: Config) -> Result<ExitCode, StartError>
             move |state| timeout_handlers(settlement(state), &limits)
         })
         .with_task("monitor", |state, shutdown| {
-            Monitor::new(state.clone()).run(shutdown)
+            monitor::run(state.clone(), shutdown)
         })
         .with_task("gateway guard", {
             let guard = Arc::clone(&guard);
@@ -119,6 +111,24 @@ async fn start(service: Service, config: Config) -> Result<ExitCode, StartError>
         .with_readiness_probe(|state| probe::run(state.outbox))
         .serve(config.service)
         .await
+}
+
+async fn run_command(command: &Command, config: &Config) -> Result<ExitCode, StartError> {
+    let database = Database::new(&config.service, SERVICE)?;
+    let account = || Account::new(&config.gateway()?);
+    Ok(match command {
+        Command::Audit(options) => audit::run(database, &*account()?.gateway, options).await,
+        Command::ConfirmMove(options) => {
+            let account = account()?;
+            if let Some(warning) = account.gateway.warning() {
+                let _ = writeln!(stderr(), "{SERVICE}: {warning}");
+            }
+            database
+                .run(|db| confirm_move::run(db, &account, options))
+                .await
+        }
+        Command::WriteOff(options) => database.run(|db| write_off::run(db, options)).await,
+    })
 }
 
 /// The handlers for the events of order-service. Each is an *external* handler: its `call` talks to

@@ -19,6 +19,9 @@ use crate::gateway::{Charge, ChargeStatus, MAX_DISPUTE_TIME, Topic};
 /// The reason with which a payment is declined if it still has no outcome at `PAYMENT_DEADLINE`.
 pub const EXPIRED: &str = "expired";
 
+/// The error of a refunded payment whose money is at the gateway again, for no stated reason.
+pub const CAME_BACK: &str = "the money has come back, from a refund or after a bank's new decision";
+
 /// The decline codes that the API and the events show as `generic_decline`. These codes would tell
 /// a thief that the card has been reported, so Stripe asks merchants to hide them:
 /// <https://docs.stripe.com/declines/codes>. Only the table `payments` has the true code.
@@ -216,6 +219,7 @@ impl Payment {
                 | ChargeStatus::Disputed
                 | ChargeStatus::RefundPending
                 | ChargeStatus::Refunded => None,
+                ChargeStatus::RefundFailed(reason) if reason == CAME_BACK => Some(reason.clone()),
                 ChargeStatus::RefundFailed(reason) => Some(format!(
                     "the refund has failed and is not repeated: {reason}"
                 )),
@@ -461,6 +465,15 @@ mod tests {
         follow(&mut payment, ChargeStatus::RefundFailed("closed".into()));
         assert_eq!(payment.refund_error, None);
         assert_eq!(payment.refund_requested_at, None);
+    }
+
+    #[test]
+    fn money_that_has_come_back_is_not_called_a_failed_refund() {
+        let mut payment = pending();
+        follow(&mut payment, ChargeStatus::Captured);
+        follow(&mut payment, ChargeStatus::Refunded);
+        follow(&mut payment, ChargeStatus::RefundFailed(CAME_BACK.into()));
+        assert_eq!(payment.refund_error.as_deref(), Some(CAME_BACK));
     }
 
     #[test]

@@ -24,7 +24,7 @@ use uuid::Uuid;
 
 use crate::gateway::{Charge, ChargeQuery, ChargeStatus, GatewayError, RefundRequest};
 use crate::guard::Guard;
-use crate::payment::{EXPIRED, Payment, Report, Status};
+use crate::payment::{CAME_BACK, EXPIRED, Payment, Report, Status};
 use crate::store::RefundRecord;
 use crate::{events, outbox, store};
 
@@ -104,7 +104,7 @@ impl Settlement {
         // answer. The refund has come back to the gateway, for example from a closed card,
         // or a bank has reversed its decision on a dispute.
         if payment.status == Status::Refunded && charge.status == ChargeStatus::Captured {
-            charge.status = ChargeStatus::RefundFailed("the money has come back".to_owned());
+            charge.status = ChargeStatus::RefundFailed(CAME_BACK.to_owned());
         }
         if !payment.needs_refund(&charge.status, self.deadline) {
             return Ok(Report::Charge(charge));

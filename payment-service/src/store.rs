@@ -6,57 +6,10 @@
 
 use sqlx::postgres::PgQueryResult;
 use sqlx::{PgConnection, PgPool};
-use time::OffsetDateTime;
 use uuid::Uuid;
 
 use crate::events::Money;
 use crate::payment::{EXPIRED, Payment, Status};
-
-struct Row {
-    id: Uuid,
-    order_id: Uuid,
-    customer_id: Option<Uuid>,
-    status: Status,
-    amount: i64,
-    currency: String,
-    charge_id: Option<String>,
-    reason: Option<String>,
-    refund_requested_at: Option<OffsetDateTime>,
-    refund_error: Option<String>,
-    disputed_at: Option<OffsetDateTime>,
-    written_off_at: Option<OffsetDateTime>,
-    version: i64,
-    ordered_at: Option<OffsetDateTime>,
-    created_at: OffsetDateTime,
-    updated_at: OffsetDateTime,
-    read_at: OffsetDateTime,
-}
-
-impl From<Row> for Payment {
-    fn from(row: Row) -> Self {
-        Self {
-            id: row.id,
-            order_id: row.order_id,
-            customer_id: row.customer_id,
-            status: row.status,
-            amount: Money {
-                amount: row.amount,
-                currency: row.currency,
-            },
-            charge_id: row.charge_id,
-            reason: row.reason,
-            refund_requested_at: row.refund_requested_at,
-            refund_error: row.refund_error,
-            disputed_at: row.disputed_at,
-            written_off_at: row.written_off_at,
-            version: row.version,
-            ordered_at: row.ordered_at.unwrap_or(row.created_at),
-            created_at: row.created_at,
-            updated_at: row.updated_at,
-            read_at: row.read_at,
-        }
-    }
-}
 
 /// What [`insert`] has done with a payment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -214,52 +167,49 @@ pub async fn expire(db: &PgPool, payment: &Payment) -> sqlx::Result<RefundRecord
 /// can change one payment at the same time, and the lock makes them append their events in turn.
 pub async fn lock(tx: &mut PgConnection, id: Uuid) -> sqlx::Result<Payment> {
     sqlx::query_as!(
-        Row,
+        Payment,
         r#"
-        SELECT id, order_id, customer_id, status AS "status: Status", amount, currency, charge_id, reason,
-               refund_requested_at, refund_error, disputed_at, written_off_at, version, ordered_at, created_at,
-               updated_at, now() AS "read_at!"
+        SELECT id, order_id, customer_id, status AS "status: Status", (amount, currency) AS "amount!: Money",
+               charge_id, reason, refund_requested_at, refund_error, disputed_at, written_off_at, version,
+               coalesce(ordered_at, created_at) AS "ordered_at!", created_at, updated_at, now() AS "read_at!"
         FROM payments
         WHERE id = $1
         FOR UPDATE
         "#,
         id,
     )
-    .map(Payment::from)
     .fetch_one(tx)
     .await
 }
 
 pub async fn find(db: &PgPool, id: Uuid) -> sqlx::Result<Option<Payment>> {
     sqlx::query_as!(
-        Row,
+        Payment,
         r#"
-        SELECT id, order_id, customer_id, status AS "status: Status", amount, currency, charge_id, reason,
-               refund_requested_at, refund_error, disputed_at, written_off_at, version, ordered_at, created_at,
-               updated_at, now() AS "read_at!"
+        SELECT id, order_id, customer_id, status AS "status: Status", (amount, currency) AS "amount!: Money",
+               charge_id, reason, refund_requested_at, refund_error, disputed_at, written_off_at, version,
+               coalesce(ordered_at, created_at) AS "ordered_at!", created_at, updated_at, now() AS "read_at!"
         FROM payments
         WHERE id = $1
         "#,
         id,
     )
-    .map(Payment::from)
     .fetch_optional(db)
     .await
 }
 
 pub async fn find_by_order(db: &PgPool, order_id: Uuid) -> sqlx::Result<Option<Payment>> {
     sqlx::query_as!(
-        Row,
+        Payment,
         r#"
-        SELECT id, order_id, customer_id, status AS "status: Status", amount, currency, charge_id, reason,
-               refund_requested_at, refund_error, disputed_at, written_off_at, version, ordered_at, created_at,
-               updated_at, now() AS "read_at!"
+        SELECT id, order_id, customer_id, status AS "status: Status", (amount, currency) AS "amount!: Money",
+               charge_id, reason, refund_requested_at, refund_error, disputed_at, written_off_at, version,
+               coalesce(ordered_at, created_at) AS "ordered_at!", created_at, updated_at, now() AS "read_at!"
         FROM payments
         WHERE order_id = $1
         "#,
         order_id,
     )
-    .map(Payment::from)
     .fetch_optional(db)
     .await
 }

@@ -21,8 +21,8 @@ use futures::TryStreamExt;
 use outbox_core::telemetry::error_chain;
 use outbox_core::with_db_timeout;
 use serde::Serialize;
-use service_kit::config::{ServiceConfig, duration};
-use service_kit::{Database, StartError};
+use service_kit::Database;
+use service_kit::config::duration;
 use sqlx::PgPool;
 use time::OffsetDateTime;
 use uuid::Uuid;
@@ -93,19 +93,14 @@ enum AuditError {
 }
 
 /// Prints the report, and returns the exit code.
-pub async fn run(
-    config: &ServiceConfig,
-    gateway: &dyn Gateway,
-    options: &Options,
-) -> Result<ExitCode, StartError> {
-    let database = Database::new(config, SERVICE)?;
+pub async fn run(database: Database, gateway: &dyn Gateway, options: &Options) -> ExitCode {
     let audit = async {
         let db = with_db_timeout(database.connect()).await?;
         let report = Audit::start(db, gateway, options).await?.compare().await?;
         print(&report, options.json)?;
         Ok::<_, AuditError>(report)
     };
-    Ok(match audit.await {
+    match audit.await {
         Ok(report) if !report.findings.is_empty() => ExitCode::FAILURE,
         Ok(report) if report.charges.is_some() => ExitCode::SUCCESS,
         Ok(_) => ExitCode::from(COULD_NOT_COMPARE),
@@ -113,7 +108,7 @@ pub async fn run(
             let _ = writeln!(std::io::stderr(), "{SERVICE}: {}", error_chain(&error));
             ExitCode::from(COULD_NOT_COMPARE)
         }
-    })
+    }
 }
 
 struct Audit<'a> {

@@ -7,17 +7,11 @@
 //! no further charge.
 
 use std::fmt;
-use std::io::{Write, stderr, stdout};
-use std::process::ExitCode;
 
-use outbox_core::telemetry::error_chain;
-use outbox_core::{EventContext, Outbox, column, with_db_timeout};
-use service_kit::config::ServiceConfig;
-use service_kit::{Database, StartError};
-use sqlx::PgConnection;
+use outbox_core::{EventContext, Outbox, column};
+use sqlx::{PgConnection, PgPool};
 use uuid::Uuid;
 
-use crate::SERVICE;
 use crate::guard::{self, Account, History, Refusal};
 use crate::operator::write_off::write_intents_off;
 
@@ -34,7 +28,7 @@ pub struct Options {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum MoveError {
+pub enum MoveError {
     #[error(
         "the database has lost changes that are not repaired yet, so nothing was changed. Only the \
          gateway that has their charges can repair them, and another would charge those orders again. If \
@@ -50,35 +44,7 @@ enum MoveError {
     Database(#[from] sqlx::Error),
 }
 
-/// Prints the outcome, and returns the exit code.
-pub async fn run(
-    config: &ServiceConfig,
-    account: &Account,
-    options: &Options,
-) -> Result<ExitCode, StartError> {
-    let database = Database::new(config, SERVICE)?;
-
-    match with_db_timeout(confirm(database, account, options)).await {
-        Ok(outcome) => {
-            if let Some(warning) = account.gateway.warning() {
-                let _ = writeln!(stderr(), "{SERVICE}: {warning}");
-            }
-            let _ = writeln!(stdout(), "{outcome}");
-            Ok(ExitCode::SUCCESS)
-        }
-        Err(error) => {
-            let _ = writeln!(stderr(), "{SERVICE}: {}", error_chain(&error));
-            Ok(ExitCode::FAILURE)
-        }
-    }
-}
-
-async fn confirm(
-    database: Database,
-    account: &Account,
-    options: &Options,
-) -> Result<Outcome, MoveError> {
-    let db = database.connect().await?;
+pub async fn run(db: PgPool, account: &Account, options: &Options) -> Result<Outcome, MoveError> {
     // Without this check, a repeat of the command would decline the orders that the new gateway is
     // charging at that moment.
     if account.is_recorded(&db).await? {
@@ -113,7 +79,7 @@ async fn confirm(
 }
 
 /// An order whose money the old gateway may hold.
-struct Unfinished {
+pub struct Unfinished {
     order_id: Uuid,
     payment_id: Uuid,
     state: String,
@@ -142,7 +108,7 @@ async fn list_unfinished(tx: &mut PgConnection) -> sqlx::Result<Vec<Unfinished>>
     .await
 }
 
-enum Outcome {
+pub enum Outcome {
     NoMove,
     DryRun(Vec<Unfinished>),
     Confirmed(Vec<Unfinished>),

@@ -9,17 +9,11 @@
 //! id. The command then writes the intent off, and `store::insert` passes that on to the payment.
 
 use std::fmt;
-use std::io::{Write, stderr, stdout};
-use std::process::ExitCode;
 
-use outbox_core::telemetry::error_chain;
-use outbox_core::{EventContext, Outbox, Transaction, with_db_timeout};
-use service_kit::config::ServiceConfig;
-use service_kit::{Database, StartError};
-use sqlx::PgConnection;
+use outbox_core::{EventContext, Outbox, Transaction};
+use sqlx::{PgConnection, PgPool};
 use uuid::Uuid;
 
-use crate::SERVICE;
 use crate::events::PaymentCaptured;
 
 #[derive(Debug, clap::Args)]
@@ -58,30 +52,13 @@ pub enum WriteOffError {
     Database(#[from] sqlx::Error),
 }
 
-/// Prints the payment and the outcome, and returns the exit code.
-pub async fn run(config: &ServiceConfig, options: &Options) -> Result<ExitCode, StartError> {
-    let database = Database::new(config, SERVICE)?;
-
-    // The exit code tells the outcome even if the text cannot be written, as to a closed pipe.
-    let id = options.payment_id;
-    match with_db_timeout(commit_write_off(database, options)).await {
-        Ok(summary) => {
-            let _ = writeln!(stdout(), "payment: {id}\n{summary}");
-            Ok(ExitCode::SUCCESS)
-        }
-        Err(error) => {
-            let _ = writeln!(stderr(), "{SERVICE}: payment {id}: {}", error_chain(&error));
-            Ok(ExitCode::FAILURE)
-        }
-    }
-}
-
-async fn commit_write_off(database: Database, options: &Options) -> Result<Summary, WriteOffError> {
-    let outbox = Outbox::new(database.connect().await?);
+pub async fn run(db: PgPool, options: &Options) -> Result<Summary, WriteOffError> {
     // The command appends no event, but needs two other things from `begin`. The commit is
     // synchronous, so a crash cannot undo a write-off on which the operator has acted. And after a
     // restore, `begin` waits until the outbox is reconciled, as every other change does.
-    let mut tx = outbox.begin(&EventContext::new("write-off")).await?;
+    let mut tx = Outbox::new(db)
+        .begin(&EventContext::new("write-off"))
+        .await?;
     let summary = write_off(&mut tx, options).await?;
     tx.commit().await?;
     Ok(summary)
@@ -128,6 +105,7 @@ pub async fn write_off(tx: &mut Transaction, options: &Options) -> Result<Summar
         Some(_) => Outcome::DryRun,
     };
     Ok(Summary {
+        id,
         record,
         problem,
         outcome,
@@ -222,6 +200,7 @@ enum Outcome {
 /// What the command prints.
 #[derive(Debug)]
 pub struct Summary {
+    id: Uuid,
     record: Record,
     /// The payment's line in `outboxctl status`, before the write-off.
     problem: Option<String>,
@@ -231,7 +210,7 @@ pub struct Summary {
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let record = &self.record;
-        writeln!(f, "order:   {}", record.order_id)?;
+        writeln!(f, "payment: {}\norder:   {}", self.id, record.order_id)?;
         writeln!(
             f,
             "amount:  {} minor units of {}",
@@ -262,7 +241,6 @@ impl fmt::Display for Summary {
 #[cfg(test)]
 mod tests {
     use outbox_core::{ExternalHandler, Received};
-    use sqlx::PgPool;
     use test_support::{await_rows, things::run};
 
     use super::*;

@@ -1,5 +1,12 @@
 //! The database of a program that carries out an operator's command, and does not serve.
 
+use std::error::Error;
+use std::fmt::Display;
+use std::io::{Write, stderr, stdout};
+use std::process::ExitCode;
+
+use outbox_core::telemetry::error_chain;
+use outbox_core::with_db_timeout;
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Connection, PgPool};
 
@@ -13,14 +20,21 @@ use crate::start::StartError;
 /// # Examples
 ///
 /// ```
-/// # async fn example(config: &service_kit::config::ServiceConfig) -> Result<(), outbox_core::BoxError> {
-/// let database = service_kit::Database::new(config, "order-service")?;
-/// let outbox = outbox_core::Outbox::new(database.connect().await?);
-/// # Ok(())
+/// # use std::process::ExitCode;
+/// # use service_kit::{Database, StartError, config::ServiceConfig};
+/// async fn count(db: sqlx::PgPool) -> sqlx::Result<i64> {
+///     sqlx::query_scalar("SELECT count(*) FROM orders").fetch_one(&db).await
+/// }
+///
+/// # async fn start(config: &ServiceConfig) -> Result<ExitCode, StartError> {
+/// Ok(Database::new(config, "order-service")?.run(count).await)
 /// # }
 /// ```
 #[derive(Debug)]
-pub struct Database(ConnectionSettings);
+pub struct Database {
+    settings: ConnectionSettings,
+    application: String,
+}
 
 impl Database {
     /// Reads the settings. PostgreSQL lists the command's connections under `application`.
@@ -29,7 +43,10 @@ impl Database {
     /// `DATABASE_URL` is not valid.
     pub fn new(config: &ServiceConfig, application: &str) -> Result<Self, StartError> {
         let url = &config.database.database_url;
-        ConnectionSettings::new("DATABASE_URL", url, application).map(Self)
+        Ok(Self {
+            settings: ConnectionSettings::new("DATABASE_URL", url, application)?,
+            application: application.to_owned(),
+        })
     }
 
     /// Returns a pool whose sessions have the service's timeouts and isolation level.
@@ -38,7 +55,27 @@ impl Database {
     /// The server cannot be reached, or refuses the login.
     pub async fn connect(self) -> sqlx::Result<PgPool> {
         // A single connection fails at once and says why, whereas a pool would only time out.
-        self.0.connect().await?.close().await?;
-        Ok(self.0.pool(PgPoolOptions::new()))
+        self.settings.connect().await?.close().await?;
+        Ok(self.settings.pool(PgPoolOptions::new()))
+    }
+
+    /// Connects, and runs `command` within the time limit of [`with_db_timeout`]. Prints its result and
+    /// returns the exit code 0, or prints its error to standard error and returns 1.
+    pub async fn run<T: Display, E: Error + From<sqlx::Error> + 'static>(
+        self,
+        command: impl AsyncFnOnce(PgPool) -> Result<T, E>,
+    ) -> ExitCode {
+        let application = self.application.clone();
+        // The exit code tells the outcome even if the text cannot be written, as to a closed pipe.
+        match with_db_timeout(async { command(self.connect().await?).await }).await {
+            Ok(outcome) => {
+                let _ = writeln!(stdout(), "{outcome}");
+                ExitCode::SUCCESS
+            }
+            Err(error) => {
+                let _ = writeln!(stderr(), "{application}: {}", error_chain(&error));
+                ExitCode::FAILURE
+            }
+        }
     }
 }
