@@ -104,3 +104,8 @@ CREATE INDEX idempotency_keys_oldest ON idempotency_keys (created_at);
 CREATE FUNCTION outboxctl_aggregates()
 RETURNS TABLE (table_name text, aggregate_type text, each_event_once boolean, unique_column text)
 LANGUAGE sql AS $$ VALUES ('orders', 'order', true, NULL) $$;
+
+-- Keeps an operator from cancelling or discarding the timeout of src/repair.rs, without which a
+-- customer would pay twice for an order that a retry has placed again.
+CREATE FUNCTION outboxctl_required_timeouts() RETURNS TABLE (event_type text)
+LANGUAGE sql AS $$ VALUES ('OrderRepeated') $$;

@@ -292,3 +292,8 @@ LANGUAGE sql STABLE AS $$
     FROM charge_intents
     WHERE payment_id = ANY (event_ids) AND closed_at IS NULL
 $$;
+
+-- Keeps an operator from cancelling or discarding a CheckPayment, without which a pending charge or
+-- refund could fail unnoticed.
+CREATE FUNCTION outboxctl_required_timeouts() RETURNS TABLE (event_type text)
+LANGUAGE sql AS $$ VALUES ('CheckPayment') $$;

@@ -21,6 +21,7 @@ use crate::config::{
     ensure,
 };
 use crate::consumer::releases::Registrations;
+use crate::consumer::subscription::TIMEOUTS;
 use crate::consumer::{Consumer, Handlers, Subscription, new_name};
 use crate::db::background_pool;
 use crate::db::migrate::{ensure_migrated, migrations};
@@ -330,10 +331,10 @@ impl Runtime {
         let registrations = Registrations::new(background.db.clone(), &subscriptions);
         let mut durables = HashSet::new();
         if let Some(handlers) = timeouts {
-            durables.insert(timeouts::NAME.to_owned());
+            durables.insert(TIMEOUTS.to_owned());
             let dispatcher =
                 timeouts::Dispatcher::new(outbox.clone(), handlers, config.consumer.clone())?;
-            gauges = gauges.with_inbox(timeouts::NAME);
+            gauges = gauges.with_inbox(TIMEOUTS);
             tasks.push(("timeouts", dispatcher.run(shutdown.clone()).boxed()));
         }
         for (subscription, handlers) in subscriptions {

@@ -73,6 +73,7 @@ use uuid::Uuid;
 use crate::config::{ConfigError, ConsumerConfig, ensure};
 use crate::consumer::database_epoch::EpochSource;
 use crate::consumer::handlers::{CallResult, ErasedHandler, HandlerFuture};
+use crate::consumer::subscription::TIMEOUTS;
 use crate::consumer::{Consumer, Handlers, Subscription};
 use crate::db::{begin_indexed, interval, with_db_timeout};
 use crate::event::{AggregateId, CAUSED_BY_MESSAGE, DomainEvent, Envelope};
@@ -82,8 +83,6 @@ use crate::outbox::admission::Decision;
 use crate::outbox::{Error, Outbox, Transaction, derived, json};
 use crate::recovery::lost_change;
 
-/// The name of the subscription that handles timeouts, and the `source` of every timeout.
-pub(crate) const NAME: &str = "timeouts";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The poll interval while no timeout is due within this time. When this process commits a new
 /// timeout, the dispatcher is woken early.
@@ -119,7 +118,7 @@ pub async fn schedule<E: DomainEvent + Serialize>(
         id: context.id_seed.map_or_else(Uuid::now_v7, |seed| {
             derived::event_id(seed, E::TYPE, &aggregate, 0)
         }),
-        source: NAME.to_owned(),
+        source: TIMEOUTS.to_owned(),
         event_type: E::TYPE.to_owned(),
         version: E::VERSION,
         aggregate,
@@ -129,7 +128,7 @@ pub async fn schedule<E: DomainEvent + Serialize>(
         attributes: Default::default(),
         payload: json::to_json(message)?.into(),
     };
-    let mut message = envelope.to_message(NAME)?;
+    let mut message = envelope.to_message(TIMEOUTS)?;
     message.set_ordered(false);
     sqlx::query(SCHEDULE)
         .bind(E::TYPE)
@@ -218,7 +217,7 @@ impl Dispatcher {
         // Only this service schedules timeouts, so every timeout is meant for a handler. A timeout
         // of an unknown type must therefore wait for its handler, and not be passed over.
         let handlers = handlers.ignoring_nothing();
-        let subscription = Subscription::unordered("this service", ">", NAME);
+        let subscription = Subscription::unordered("this service", ">", TIMEOUTS);
         let consumer = Consumer::new(outbox.clone(), subscription, handlers, config)?;
         Ok(Self {
             outbox,
@@ -247,9 +246,9 @@ impl Dispatcher {
                 match &result {
                     // The wait lasts for good if no process runs the repair, so it must show.
                     Ok(due) if due.must_wait && !due.is_idle => {
-                        self.outbox.health.report_failure(NAME, WAITING, None);
+                        self.outbox.health.report_failure(TIMEOUTS, WAITING, None);
                     }
-                    _ => self.outbox.health.report(NAME, &result),
+                    _ => self.outbox.health.report(TIMEOUTS, &result),
                 }
                 let Ok(DueTimeouts {
                     parked,
@@ -287,7 +286,7 @@ impl Dispatcher {
         with_db_timeout(async {
             let mut tx = begin_indexed(&self.outbox.db).await?;
             let result = sqlx::query_as(PARK_DUE)
-                .bind(NAME)
+                .bind(TIMEOUTS)
                 .bind(&self.handler_keys)
                 .bind(BATCH_SIZE)
                 .bind(UNORDERED_PREFIX)

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use futures::FutureExt;
-use outbox_core::admin::InboxTable;
+use outbox_core::admin::{self, InboxTable, OperatorError};
 
 use crate::commands::{
     audit, erase, ignore, inbox, incidents, list, purge, rebuild, release, replay, republish,
@@ -119,7 +119,36 @@ async fn dispatch(command: ServiceCommand, connection: &ConnectionArgs) -> Resul
         ServiceCommand::Incidents(command) => command.run(operator).boxed(),
     };
     operator.check().await?;
-    Ok(output.await.map_err(|error| operator.context(error))?)
+    match output.await {
+        Ok(output) => Ok(output),
+        Err(error) => Err(name_the_database(operator.context(error), connection)
+            .await?
+            .into()),
+    }
+}
+
+/// An operator often pastes a command for one service into the shell of another. If a database in the
+/// settings has the subscription that the command names, the error says which.
+async fn name_the_database(
+    error: OperatorError,
+    connection: &ConnectionArgs,
+) -> Result<OperatorError, Error> {
+    let OperatorError::NoSubscription { name, .. } = &error else {
+        return Ok(error);
+    };
+    let mut advice =
+        "If another service has it, set DATABASE_URL to that service's database".to_owned();
+    for other in connection.all_databases()? {
+        let subscriptions = admin::subscriptions(&other).await;
+        if subscriptions.is_ok_and(|names| names.contains(name)) {
+            advice = format!(
+                "It belongs to {}, so repeat the command with --database-url \"${}\"",
+                other.service().await?,
+                other.setting()
+            );
+        }
+    }
+    Ok(OperatorError::Refused(format!("{error}. {advice}")))
 }
 
 fn completions(shell: clap_complete::Shell) -> Output {

@@ -1,5 +1,6 @@
 //! The operator's CLI and web UI. The queries and repairs are in `outbox_core::admin`.
 
+mod advice;
 mod cli;
 mod commands;
 mod connection;

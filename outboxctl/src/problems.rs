@@ -1,7 +1,10 @@
 //! Finds the problems in a status.
 
-use outbox_core::admin::{ConsumerStatus, Gap, Incident, ParkedCount, Status, Unhandled};
+use outbox_core::admin::{
+    ConsumerStatus, Gap, InboxTable, Incident, NO_HANDLER, ParkedCount, Status,
+};
 
+use crate::advice::missing_handler;
 use crate::format::{counted, duration, events, shell_word, url};
 
 /// A backlog without progress for this long is a stall.
@@ -22,6 +25,27 @@ pub struct Problem {
     /// example, both the producer and the subscriber see that a subscription has stalled.
     #[serde(skip)]
     pub shared_subject: Option<String>,
+    /// What many problems of this kind are called, if there can be many.
+    #[serde(skip)]
+    pub kind: Option<&'static str>,
+}
+
+impl Problem {
+    fn new(text: String, link: Option<String>) -> Self {
+        Self {
+            text,
+            link,
+            shared_subject: None,
+            kind: None,
+        }
+    }
+
+    fn of_kind(self, kind: &'static str) -> Self {
+        Self {
+            kind: Some(kind),
+            ..self
+        }
+    }
 }
 
 pub fn problems<'a>(
@@ -40,38 +64,41 @@ pub fn problems<'a>(
         .iter()
         .map(|(name, at)| format!("{name} is incomplete: its rebuild is at message {at}"));
     let of_the_broker = broker_errors.iter().map(|text| Problem {
-        text: text.clone(),
-        link: None,
         shared_subject: Some(text.clone()),
+        ..Problem::new(text.clone(), None)
     });
     let stalls = consumers.filter_map(|consumer| {
+        let link = format!("/flow#stream-{}", consumer.stream);
         Some(Problem {
-            text: describe_stall(consumer)?,
-            link: Some(format!("#stream-{}", consumer.stream)),
             shared_subject: Some(format!("{} on {}", consumer.name, consumer.stream)),
+            ..Problem::new(describe_stall(consumer)?, Some(link))
         })
     });
-    let own = |text, link| Problem {
-        text,
-        link,
-        shared_subject: None,
-    };
-    let mut problems: Vec<_> = of_the_broker.chain(stalls).collect();
-    let unlinked = status.domain_problems.iter().cloned();
-    problems.extend(
-        unlinked
-            .chain(timeouts)
-            .chain(rebuilds)
-            .map(|text| own(text, None)),
-    );
-    let mut add = |text, link| problems.push(own(text, Some(link)));
+    let of_the_domain = status.domain_problems.iter().map(|text| {
+        Problem::new(text.clone(), None).of_kind("problems in the service's own tables")
+    });
+    let unlinked = timeouts
+        .chain(rebuilds)
+        .map(|text| Problem::new(text, None));
+    of_the_broker
+        .chain(stalls)
+        .chain(of_the_domain)
+        .chain(unlinked)
+        .chain(outbox_problems(status))
+        .chain(inbox_problems(status))
+        .collect()
+}
+
+fn outbox_problems(status: &Status) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let mut add = |text, link| problems.push(Problem::new(text, Some(link)));
     let service = &*status.service;
-    let list = |path, name, value: &str| url(path, &[("service", service), (name, value)]);
+    let list = |state| url("/events", &[("service", service), ("state", state)]);
     for state in ["failed", "blocked"] {
         if let Some(&count) = status.states.get(state) {
             add(
                 format!("{} {state}: outboxctl list --state {state}", events(count)),
-                list("/events", "state", state),
+                list(state),
             );
         }
     }
@@ -79,7 +106,7 @@ pub fn problems<'a>(
         let state = ["scheduled", "ready"]
             .into_iter()
             .find(|state| status.states.contains_key(*state));
-        add(text, list("/events", "state", state.unwrap_or("leased")));
+        add(text, list(state.unwrap_or("leased")));
     }
     for lease in status.leases.iter().filter(|lease| lease.expired > 0) {
         let leases = counted(lease.expired, "lease");
@@ -88,7 +115,7 @@ pub fn problems<'a>(
                 "{leases} of {} expired, and no relay has taken over",
                 lease.worker
             ),
-            format!("#leases-{service}"),
+            format!("/flow#leases-{service}"),
         );
     }
     for incident in status
@@ -113,49 +140,69 @@ pub fn problems<'a>(
             format!(
                 "{kind}: {count} of {stream}, sequences {first_sequence} to {last_sequence}; see docs/runbook.md#{kind}{repair}"
             ),
-            format!("#incidents-{service}"),
-        );
-    }
-    for gap in &status.gaps {
-        add(
-            describe_gap(gap),
-            list(
-                "/parked",
-                "aggregate",
-                &format!("{}/{}", gap.aggregate_type, gap.aggregate_id),
-            ),
-        );
-    }
-    for unhandled in &status.unhandled {
-        let filter = [
-            ("service", service),
-            ("subscription", &unhandled.consumer),
-            ("type", &unhandled.event_type),
-        ];
-        add(describe_unhandled(unhandled), url("/parked", &filter));
-    }
-    for parked in &status.parked {
-        let unhandled = status
-            .unhandled
-            .iter()
-            .filter(|own| own.consumer == parked.consumer);
-        let is_explained =
-            parked.reason == "ready" && parked.events <= unhandled.map(|own| own.events).sum();
-        if let Some(text) = describe_parked(parked).filter(|_| !is_explained) {
-            add(
-                format!("{text}: outboxctl parked list"),
-                list("/parked", "subscription", &parked.consumer),
-            );
-        }
-    }
-    for inbox in status.inboxes.iter().filter(|inbox| inbox.dead_letters > 0) {
-        let count = counted(inbox.dead_letters, "dead letter");
-        add(
-            format!("{count} in {}: outboxctl dead-letters list", inbox.consumer),
-            list("/dead-letters", "subscription", &inbox.consumer),
+            format!("/flow#incidents-{service}"),
         );
     }
     problems
+}
+
+/// Each command names its subscription. With another service's database it then fails, and says which
+/// database it needs, where it would otherwise list nothing.
+fn inbox_problems(status: &Status) -> Vec<Problem> {
+    let list = |path, filter: &[(&str, &str)]| {
+        Some(url(
+            path,
+            &[&[("service", &*status.service)], filter].concat(),
+        ))
+    };
+    let gaps = status.gaps.iter().map(|gap| {
+        let aggregate = format!("{}/{}", gap.aggregate_type, gap.aggregate_id);
+        let link = list("/parked", &[("aggregate", &aggregate)]);
+        Problem::new(describe_gap(gap), link).of_kind("aggregates that miss an event")
+    });
+    let unhandled = status.unhandled.iter().map(|unhandled| {
+        // Unlike a filter by type, this also lists the events that wait behind those of the type.
+        let reason = format!(
+            "handles {} in version {}",
+            unhandled.event_type, unhandled.event_version
+        );
+        let link = list(
+            "/parked",
+            &[("subscription", &unhandled.consumer), ("error", &reason)],
+        );
+        Problem::new(missing_handler(unhandled), link).of_kind("types without a handler")
+    });
+    let stored = |text, table, subscription: &str| {
+        let command = format!(
+            "outboxctl {table} list --subscription {}",
+            shell_word(subscription)
+        );
+        let link = url(
+            &format!("/{table}"),
+            &[("service", &status.service), ("subscription", subscription)],
+        );
+        Problem::new(format!("{text}: {command}"), Some(link))
+    };
+    let parked = status.parked.iter().filter_map(|parked| {
+        Some(stored(
+            describe_parked(parked)?,
+            InboxTable::Parked,
+            &parked.consumer,
+        ))
+    });
+    let with_dead_letters = status.inboxes.iter().filter(|inbox| inbox.dead_letters > 0);
+    let dead_letters = with_dead_letters.map(|inbox| {
+        let text = format!(
+            "{} in {}",
+            counted(inbox.dead_letters, "dead letter"),
+            inbox.consumer
+        );
+        stored(text, InboxTable::DeadLetters, &inbox.consumer)
+    });
+    gaps.chain(unhandled)
+        .chain(parked)
+        .chain(dead_letters)
+        .collect()
 }
 
 fn describe_late_events(status: &Status) -> Option<String> {
@@ -228,31 +275,13 @@ fn describe_gap(gap: &Gap) -> String {
     )
 }
 
-fn describe_unhandled(unhandled: &Unhandled) -> String {
-    let Unhandled {
-        consumer,
-        event_type,
-        event_version,
-        ..
-    } = unhandled;
-    let waiting = format!(
-        "no running release of {consumer} handles {event_type} in version {event_version}, which holds up {}",
-        events(unhandled.events)
-    );
-    if unhandled.has_other_version {
-        return format!("{waiting}: deploy a handler for that version");
-    }
-    format!(
-        "{waiting}: deploy a handler, or skip the type for good: outboxctl ignore {} --subscription {}",
-        shell_word(event_type),
-        shell_word(consumer)
-    )
-}
-
 fn describe_parked(parked: &ParkedCount) -> Option<String> {
     let ParkedCount {
         consumer, reason, ..
     } = parked;
+    if reason == NO_HANDLER {
+        return None;
+    }
     // Due events alone prove nothing: they may wait for the retry budget, or for a free slot.
     if parked.overdue > 0 && parked.idle_seconds > STALL_SECONDS {
         return Some(format!(

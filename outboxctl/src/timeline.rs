@@ -469,7 +469,7 @@ fn inbox_step(record: &InboxState, databases: &[ServiceHistory]) -> Step {
         .or(type_of(record.event_id, databases))
         .unwrap_or("event");
     let description = match &record.reason {
-        Some(reason) if record.state == "processed" => format!("{event_type} skipped, {reason}"),
+        Some(_) if record.state == "processed" => format!("ignored {event_type}"),
         Some(reason) => format!("{} {event_type}: {reason}", record.state),
         None => format!("applied {event_type}"),
     };

@@ -4,7 +4,7 @@
 //! replay, calls `begin`, `advance` and `end`. A retry or a discard also keeps messages, and uses
 //! `ActionInParts`.
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sqlx::types::Json;
 use sqlx::{FromRow, PgConnection, PgPool};
@@ -29,6 +29,18 @@ pub struct RecordedAction {
     pub total: Option<i64>,
     /// What the operator has selected, such as a filter. Its `ids` has at most the first two.
     pub request: Option<Value>,
+    /// The first event that the action has changed, if the action has kept a copy of its row.
+    pub first_event: Option<Json<TouchedEvent>>,
+}
+
+/// An event or a timeout that an action has changed. A malformed message has none of these fields.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[allow(missing_docs)]
+pub struct TouchedEvent {
+    pub event_id: Option<Uuid>,
+    pub event_type: Option<String>,
+    pub aggregate_type: Option<String>,
+    pub aggregate_id: Option<String>,
 }
 
 /// What an operator has done to one event, or to a whole aggregate.
@@ -98,20 +110,14 @@ pub async fn action_details(
         .await?)
 }
 
-/// Returns what operators have done to the events `ids`, and to the aggregates `names`.
+/// Returns what operators have done to the events `ids`, and to the aggregates `names`, whose keys
+/// are among `keys`.
 pub(super) async fn actions_on(
     operator: &Operator,
     ids: &[Uuid],
     names: &[String],
+    keys: &[&str],
 ) -> sqlx::Result<Vec<EventAction>> {
-    // Both a type and a key may contain a slash, so `a/b/c` can stand for the key `b/c` or `c` too.
-    let keys: Vec<&str> = names
-        .iter()
-        .flat_map(|name| {
-            let after_slashes = name.match_indices('/').map(|(slash, _)| &name[slash + 1..]);
-            std::iter::once(name.as_str()).chain(after_slashes)
-        })
-        .collect();
     // The planner does not know what the index's expression costs. It would scan the table, or its
     // index by time, and unpack every message that the audit log has kept.
     let begin = "BEGIN; SET LOCAL enable_seqscan = off; SET LOCAL enable_indexscan = off";
@@ -232,15 +238,25 @@ impl<'a> ActionInParts<'a> {
 
 /// A request may name thousands of ids, and a page of such requests would be huge. The subquery
 /// drops the messages, which PostgreSQL would otherwise unpack again for each use of `details`.
+///
+/// `ignore`, `rebuild` and `erase` have no `request`, and record what they were given under other names.
 const NEWEST: &str = "
 SELECT action_id, operator, command, event_count AS count,
        to_json(started_at) #>> '{}' AS started_at,
        to_json(ended_at) #>> '{}' AS ended_at,
        (details ->> 'total')::bigint AS total,
-       jsonb_set(details -> 'request', '{ids}', jsonb_path_query_array(details, '$.request.ids[0 to 1] ? (@ != null)'), false)
-           AS request
+       coalesce(
+           jsonb_set(details -> 'request', '{ids}', jsonb_path_query_array(details, '$.request.ids[0 to 1] ? (@ != null)'), false),
+           nullif(jsonb_strip_nulls(jsonb_build_object(
+               'subscription', details -> 'subscription', 'type', details -> 'event_type',
+               'aggregate', (details #>> '{target,aggregate_type}') || '/' || (details #>> '{target,aggregate_id}')
+           )), '{}')
+       ) AS request,
+       (first_event - 'headers') || jsonb_strip_nulls(jsonb_build_object('aggregate_type', first_event #> '{headers,ce-aggregatetype}'))
+           AS first_event
 FROM (
-    SELECT action_id, operator, command, event_count, started_at, ended_at, details - 'events' AS details
+    SELECT action_id, operator, command, event_count, started_at, ended_at, details - 'events' AS details,
+           jsonb_path_query_first(details, '$.*[0] ? (exists(@.aggregate_id) && exists(@.event_id))') - 'payload' AS first_event
     FROM operator_actions
     WHERE part_of IS NULL AND (started_at, action_id) < ($1::timestamptz, $2)
     ORDER BY started_at DESC, action_id DESC

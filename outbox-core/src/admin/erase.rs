@@ -408,14 +408,13 @@ WHERE command = 'erase' AND details -> 'target' @> jsonb_build_object('source', 
 
 /// Describes each piece of unfinished work, and what the operator can do about it. Once the service
 /// has taken a due timeout, its headers are in `parked_events` or `dead_letters`, so the first two
-/// parts find it. They do not offer to discard it, because a timeout may be all that follows up on
-/// a refund. The runbook says when a discard is safe.
+/// parts find it. They do not offer a discard, because the event's effect would be lost.
 const UNFINISHED: &str = concat!(
     "SELECT format('%s is parked in %s (wait, or retry the event)', event_type, consumer) FROM parked_events WHERE",
     of_aggregate!(),
     "UNION SELECT format('%s is a dead letter in %s (retry the event)', event_type, consumer) FROM dead_letters WHERE",
     of_aggregate!(),
-    "UNION SELECT format('the timeout %s is due at %s (wait; only if \"Cancel a timeout\" in the runbook allows it, '
+    "UNION SELECT format('the timeout %s is due at %s (wait, or if its handler is no longer needed, '
                          'run `outboxctl timeouts cancel %s --yes` on that database)',
                          event_type, date_trunc('second', due_at), event_id)
      FROM inbox_timeouts WHERE key = $3 AND headers ->> 'ce-aggregatetype' = $2

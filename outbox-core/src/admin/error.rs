@@ -70,6 +70,14 @@ pub enum OperatorError {
         /// The broker's reason.
         source: PublishFailure,
     },
+    /// The subscription is mistyped, or belongs to another service. Nothing was changed.
+    #[error("this service has no subscription {name}; it has: {}", listed(known))]
+    NoSubscription {
+        /// What the operator has typed.
+        name: String,
+        /// The subscriptions of this service.
+        known: Vec<String>,
+    },
     /// The input is invalid, or a precondition does not hold. Nothing was changed.
     #[error("{0}")]
     Refused(String),
@@ -90,6 +98,13 @@ impl From<SetupError> for OperatorError {
             SetupError::Database(error) => Self::Database(error),
             error => Self::Unsupported(error_chain(&error)),
         }
+    }
+}
+
+fn listed(names: &[String]) -> String {
+    match names {
+        [] => "none".to_owned(),
+        names => names.join(", "),
     }
 }
 

@@ -9,9 +9,12 @@ use uuid::Uuid;
 use super::action::{EventAction, actions_on};
 use super::error::OperatorError;
 use super::list::{EventRow, event_columns};
-use super::names::{full_name, is_inbox_aggregate, is_known, is_outbox_aggregate, outbox_types};
+use super::names::{
+    full_name, is_inbox_aggregate, is_known, is_outbox_aggregate, keys, keys_of_all, outbox_types,
+};
 use super::operator::Operator;
 use super::timeouts::{ScheduledTimeout, timeouts_of};
+use super::unhandled::explained_parked_events;
 use crate::outbox::derived::derived_id_range;
 use crate::outbox::states::with_states;
 
@@ -100,7 +103,7 @@ impl Subject {
         // would scan its outbox for a correlation id.
         let found: Vec<(Uuid,)> = if is_known(operators, &name).await? {
             fetch_from_all(operators, || {
-                sqlx::query_as(FIND_BY_ID).bind(id).bind(&name)
+                sqlx::query_as(FIND_BY_ID).bind(id).bind(keys(&name))
             })
             .await?
         } else {
@@ -194,18 +197,20 @@ pub async fn history(
     let db = &operator.db;
     let ids = &subject.ids;
     let names = subject.names();
+    let all_keys = keys_of_all(&names);
     let inbox = sqlx::query_as(INBOX)
         .bind(ids)
         .bind(&names)
-        .bind(&subject.correlation_ids);
-    let sequences = sqlx::query_as(SEQUENCES).bind(&subject.name);
+        .bind(&subject.correlation_ids)
+        .bind(&all_keys);
+    let sequences = sqlx::query_as(SEQUENCES).bind(keys(&subject.name));
     Ok(ServiceHistory {
         service: operator.service().await?,
         outbox: sqlx::query_as(OUTBOX).bind(ids).fetch_all(db).await?,
         inbox: inbox.fetch_all(db).await?,
         sequences: sequences.fetch_all(db).await?,
         timeouts: timeouts_of(operator, &names).await?,
-        actions: actions_on(operator, ids, &names).await?,
+        actions: actions_on(operator, ids, &names, &all_keys).await?,
     })
 }
 
@@ -216,7 +221,7 @@ const FIND_BY_ID: &str = concat!(
      UNION SELECT event_id FROM outbox_events event WHERE ",
     is_outbox_aggregate!("event"),
     " UNION SELECT event_id FROM processed_events WHERE ",
-    is_inbox_aggregate!("ARRAY[$2::text]", "aggregate_type")
+    is_inbox_aggregate!("$2[1:1]", "$2", "aggregate_type")
 );
 
 /// Scans the whole outbox. The correlation id has no index on purpose, because every append would
@@ -240,7 +245,7 @@ WITH backlog AS (
 )
 SELECT ",
     event_columns!(),
-    ", coalesce(unpublished.state, 'published') AS state, outbox_payload_text(event.payload)::jsonb AS payload, event.headers
+    ", coalesce(unpublished.state, 'published') AS state, outbox_payload_text(event.payload)::json AS payload, event.headers
 FROM outbox_events event
 JOIN outbox_deliveries delivery USING (event_id)
 LEFT JOIN unpublished USING (event_id)
@@ -248,14 +253,13 @@ WHERE event.event_id = ANY ($1)
 ORDER BY event.aggregate_type, event.aggregate_id, event.aggregate_sequence"
 );
 
-/// While an instance has a parked event in flight, `next_attempt_at` is the end of the lease. An
-/// event lacks a handler under the same condition as in `status`.
+/// While an instance has a parked event in flight, `next_attempt_at` is the end of the lease.
 const INBOX: &str = concat!(
     "
 SELECT consumer, event_id, NULL AS event_type, aggregate_id, aggregate_sequence,
        'processed' AS state,
        to_json(processed_at) #>> '{}' AS at,
-       CASE WHEN is_skipped THEN 'no handler' END AS reason, NULL::int AS attempts, NULL::uuid AS dead_letter_id,
+       CASE WHEN is_skipped THEN 'ignored' END AS reason, NULL::int AS attempts, NULL::uuid AS dead_letter_id,
        NULL AS waits_for, NULL AS next_attempt_at
 FROM processed_events
 WHERE event_id = ANY ($1)
@@ -263,19 +267,18 @@ UNION ALL
 SELECT consumer, event_id, event_type, aggregate_id, aggregate_sequence,
        'parked',
        to_json(parked_at) #>> '{}',
-       concat_ws(': ', reason, last_error), attempts, NULL,
+       explanation, attempts, NULL,
        coalesce(obstacle, 'its next attempt'), CASE WHEN obstacle IS NULL THEN to_json(next_attempt_at) #>> '{}' END
-FROM parked_events parked, LATERAL (
+FROM ",
+    explained_parked_events!(),
+    " parked, LATERAL (
     SELECT CASE WHEN reason = 'gap' AND is_predecessor_missing THEN 'an earlier event of its aggregate, which has not arrived'
                 WHEN reason = 'gap' THEN 'an earlier event of its aggregate'
                 WHEN lease_id IS NOT NULL AND next_attempt_at > now() THEN 'the end of an attempt that has begun'
-                WHEN next_attempt_at < now() - interval '10 seconds' AND (
-                    SELECT bool_and(event_type || ' v' || event_version <> ALL (handlers))
-                    FROM inbox_subscriptions WHERE consumer = parked.consumer
-                ) THEN 'a release that has a handler for it' END AS obstacle
+                WHEN unhandled_type IS NOT NULL THEN 'a release that has a handler for it' END AS obstacle
 ) wait
 WHERE event_id = ANY ($1) OR ",
-    is_inbox_aggregate!("$2::text[]"),
+    is_inbox_aggregate!("$2", "$4"),
     " OR ($3::text[] IS NOT NULL AND headers ->> 'ce-correlationid' = ANY ($3))
 UNION ALL
 SELECT consumer, event_id, event_type, aggregate_id, aggregate_sequence,
@@ -284,7 +287,7 @@ SELECT consumer, event_id, event_type, aggregate_id, aggregate_sequence,
        reason, attempts, dead_letter_id, NULL, NULL
 FROM dead_letters
 WHERE event_id = ANY ($1) OR dead_letter_id = ANY ($1) OR ",
-    is_inbox_aggregate!("$2::text[]"),
+    is_inbox_aggregate!("$2", "$4"),
     " OR ($3 IS NOT NULL AND headers ->> 'ce-correlationid' = ANY ($3))
 ORDER BY at"
 );
@@ -294,7 +297,7 @@ const SEQUENCES: &str = concat!(
 SELECT consumer, source, aggregate_type, aggregate_id, last_sequence
 FROM inbox_sequences
 WHERE last_sequence > 0 AND ",
-    is_inbox_aggregate!("ARRAY[$1::text]", "aggregate_type"),
+    is_inbox_aggregate!("$1[1:1]", "$1", "aggregate_type"),
     "
 ORDER BY consumer, source"
 );

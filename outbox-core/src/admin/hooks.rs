@@ -7,12 +7,15 @@
 //! |---|---|
 //! | `outboxctl_aggregates()` | `table_name text, aggregate_type text, each_event_once boolean, unique_column text` |
 //! | `outboxctl_problems()` | `problem text` |
+//! | `outboxctl_required_timeouts()` | `event_type text` |
 //! | `outboxctl_timeline(uuid[])` | `event_id uuid, at timestamptz, actor text, description text` |
 //!
 //! - `outboxctl_aggregates()` names the tables or views that `outboxctl audit` compares with the
 //!   outbox. `AggregateTable` below says what they need, and what the last two columns mean.
 //! - `outboxctl_problems()` returns a row for each problem that needs an operator, such as a refund
 //!   that has failed. `outboxctl status` shows each row, and exits with 1 if there is any.
+//! - `outboxctl_required_timeouts()` names the types of timeout that no operator may cancel or
+//!   discard, such as the only one that follows up on a refund.
 //! - `outboxctl_timeline(uuid[])` receives the ids of some events, and returns further steps for
 //!   their timeline in the web UI, such as the moment when a gateway took the money.
 
@@ -67,6 +70,16 @@ pub(crate) async fn problems(db: &PgPool) -> sqlx::Result<Vec<String>> {
     }
     sqlx::query_scalar("SELECT problem FROM outboxctl_problems()")
         .fetch_all(db)
+        .await
+}
+
+/// Returns the types of timeout that no operator may cancel or discard.
+pub(crate) async fn required_timeouts(operator: &Operator) -> sqlx::Result<Vec<String>> {
+    if !is_defined(&operator.db, "outboxctl_required_timeouts").await? {
+        return Ok(Vec::new());
+    }
+    sqlx::query_scalar("SELECT event_type FROM outboxctl_required_timeouts()")
+        .fetch_all(&operator.db)
         .await
 }
 

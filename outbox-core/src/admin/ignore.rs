@@ -5,6 +5,7 @@ use serde_json::json;
 
 use super::action;
 use super::error::OperatorError;
+use super::inbox::ensure_subscription;
 use super::operator::{DryRun, Operator};
 
 /// What [`ignore`] has changed, or would change.
@@ -28,6 +29,7 @@ pub async fn ignore(
     event_type: &str,
     dry_run: DryRun,
 ) -> Result<IgnoredType, OperatorError> {
+    ensure_subscription(operator, subscription).await?;
     let mut tx = operator.db.begin().await?;
     let (is_registered, is_handled, is_known, events): (bool, bool, bool, i64) =
         sqlx::query_as(STATE)
@@ -36,7 +38,7 @@ pub async fn ignore(
             .fetch_one(&mut *tx)
             .await?;
     if !is_registered {
-        let reason = format!("this service has no subscription {subscription}");
+        let reason = format!("no running release has the subscription {subscription}");
         return Err(OperatorError::Refused(reason));
     }
     if is_handled {

@@ -9,6 +9,8 @@ use super::error::OperatorError;
 use super::names::is_inbox_aggregate;
 use super::operator::Operator;
 use super::selection::Selection;
+use super::unhandled::explained_parked_events;
+use crate::consumer::subscription::TIMEOUTS;
 use crate::db::column;
 use crate::event::WireMessage;
 
@@ -48,9 +50,12 @@ pub struct InboxEvent {
     pub stream: Option<String>,
     pub stream_sequence: Option<i64>,
     pub subject: String,
-    /// Why the event is not applied. For a parked event, this is `gap`, `ready` or `retry`,
-    /// followed by the last error if there is one.
+    /// Why the event is not applied. For a parked event, this is `gap`, `ready`, `retry` or a
+    /// sentence about a missing handler, followed by the last error if there is one.
     pub reason: String,
+    /// Set if a parked event waits for a handler of this type, so that no retry can help it.
+    #[serde(skip)]
+    pub unhandled_type: Option<String>,
     pub attempts: i32,
     /// `None` for a dead letter, and for an event that waits for an earlier one.
     pub next_attempt_at: Option<String>,
@@ -78,6 +83,17 @@ pub struct InboxFilter {
     pub error: Option<String>,
     /// The maximum number of events.
     pub limit: Option<i64>,
+    /// The number of matching events that a list leaves out at its beginning.
+    pub offset: u32,
+}
+
+/// How many events match a filter, whatever its limit.
+#[derive(Debug, Clone, Copy, FromRow)]
+#[allow(missing_docs)]
+pub struct InboxCount {
+    pub events: i64,
+    /// Those that wait for a handler.
+    pub unhandled: i64,
 }
 
 /// Lists the matching events by subscription, aggregate and sequence: the order in which they must
@@ -87,7 +103,20 @@ pub async fn inbox_events(
     inbox_table: InboxTable,
     filter: &InboxFilter,
 ) -> Result<Vec<InboxEvent>, OperatorError> {
-    fetch(operator, inbox_table, filter, "").await
+    let sql = format!("SELECT {COLUMNS} {} {PAGE}", matching(inbox_table));
+    fetch(operator, filter, sql).await
+}
+
+/// Counts the matching events.
+pub async fn count_inbox_events(
+    operator: &Operator,
+    inbox_table: InboxTable,
+    filter: &InboxFilter,
+) -> Result<InboxCount, OperatorError> {
+    let matching = matching(inbox_table);
+    let sql = format!("SELECT count(*) AS events, count(unhandled_type) AS unhandled {matching}");
+    let row = fetch(operator, filter, sql).await?.pop();
+    Ok(row.ok_or(sqlx::Error::RowNotFound)?)
 }
 
 /// Like [`inbox_events`], but also reads the messages, which may be large.
@@ -96,67 +125,81 @@ pub async fn inbox_messages(
     inbox_table: InboxTable,
     filter: &InboxFilter,
 ) -> Result<Vec<InboxMessage>, OperatorError> {
-    fetch(operator, inbox_table, filter, ", headers, payload").await
+    let matching = matching(inbox_table);
+    let sql = format!("SELECT {COLUMNS}, headers, payload {matching} {PAGE}");
+    fetch(operator, filter, sql).await
 }
 
 async fn fetch<T>(
     operator: &Operator,
-    inbox_table: InboxTable,
     filter: &InboxFilter,
-    columns: &str,
+    sql: String,
 ) -> Result<Vec<T>, OperatorError>
 where
     T: for<'r> FromRow<'r, PgRow> + Send + Unpin,
 {
-    if let Some(subscription) = &filter.subscription {
-        ensure_known(operator, subscription).await?;
+    // A mistyped name would otherwise give an empty list, and the operator would conclude that there
+    // are no dead letters.
+    if let Some(name) = filter
+        .subscription
+        .as_ref()
+        .filter(|name| *name != TIMEOUTS)
+    {
+        ensure_subscription(operator, name).await?;
     }
-    let rows = if inbox_table == InboxTable::Parked {
-        PARKED
-    } else {
-        DEAD_LETTERS
-    };
-    let is_aggregate = is_inbox_aggregate!("ARRAY[$2::text]");
-    let sql = format!(
-        "SELECT {COLUMNS}{columns}
-         FROM ({rows}) queue
-         WHERE ($1::uuid[] IS NULL OR id = ANY ($1) OR event_id = ANY ($1))
-           AND ($2::text IS NULL OR {is_aggregate})
-           AND ($3::text IS NULL OR event_type = $3)
-           AND ($4::timestamptz IS NULL OR at >= $4)
-           AND ($5::timestamptz IS NULL OR at < $5)
-           AND ($6::text IS NULL OR consumer = $6)
-           AND ($7::text IS NULL OR strpos(lower(error), lower($7)) > 0)
-         ORDER BY consumer, source, aggregate_type, aggregate_id, aggregate_sequence, at, id
-         LIMIT $8"
-    );
     Ok(filter
         .selection
         .query(sqlx::AssertSqlSafe(sql))
         .bind(&filter.subscription)
         .bind(&filter.error)
         .bind(filter.limit)
+        .bind(i64::from(filter.offset))
         .fetch_all(&operator.db)
         .await?)
 }
 
-/// Fails if the service has no such subscription. A mistyped name would otherwise give an empty
-/// list, and the operator would conclude that there are no dead letters.
-async fn ensure_known(operator: &Operator, subscription: &str) -> Result<(), OperatorError> {
-    let known: Vec<String> = sqlx::query_scalar(SUBSCRIPTIONS)
+/// The `FROM` and `WHERE` clauses for the filter that `fetch` binds.
+fn matching(inbox_table: InboxTable) -> String {
+    let rows = match inbox_table {
+        InboxTable::DeadLetters => DEAD_LETTERS,
+        InboxTable::Parked => PARKED,
+    };
+    let is_aggregate = is_inbox_aggregate!("$2[1:1]", "$2");
+    format!(
+        "FROM ({rows}) queue
+         WHERE ($1::uuid[] IS NULL OR id = ANY ($1) OR event_id = ANY ($1))
+           AND ($2::text[] IS NULL OR {is_aggregate})
+           AND ($3::text IS NULL OR event_type = $3)
+           AND ($4::timestamptz IS NULL OR at >= $4)
+           AND ($5::timestamptz IS NULL OR at < $5)
+           AND ($6::text IS NULL OR consumer = $6)
+           AND ($7::text IS NULL OR strpos(lower(error), lower($7)) > 0)"
+    )
+}
+
+const PAGE: &str = "
+ORDER BY consumer, source, aggregate_type, aggregate_id, aggregate_sequence, at, id
+LIMIT $8 OFFSET $9";
+
+/// Returns the names of the service's subscriptions.
+pub async fn subscriptions(operator: &Operator) -> sqlx::Result<Vec<String>> {
+    sqlx::query_scalar(SUBSCRIPTIONS)
         .fetch_all(&operator.db)
-        .await?;
-    if subscription == crate::timeouts::NAME || known.iter().any(|name| name == subscription) {
+        .await
+}
+
+pub(super) async fn ensure_subscription(
+    operator: &Operator,
+    name: &str,
+) -> Result<(), OperatorError> {
+    let known = subscriptions(operator).await?;
+    if known.iter().any(|known| known == name) {
         return Ok(());
     }
-    let known = if known.is_empty() {
-        "none".to_owned()
-    } else {
-        known.join(", ")
-    };
-    Err(OperatorError::Refused(format!(
-        "this service has no subscription {subscription}; it has: {known}"
-    )))
+    Err(OperatorError::NoSubscription {
+        name: name.to_owned(),
+        known,
+    })
 }
 
 /// Also reads the names from the two tables of events, because a subscription that was removed from
@@ -196,15 +239,19 @@ pub(super) async fn waiting_behind(
 /// The columns of an [`InboxEvent`].
 const COLUMNS: &str = "
 id, dead_letter_id, consumer, event_id, source, event_type, aggregate_type, aggregate_id, aggregate_sequence, stream,
-stream_sequence, subject, error AS reason, attempts, to_json(at) #>> '{}' AS since,
+stream_sequence, subject, error AS reason, unhandled_type, attempts, to_json(at) #>> '{}' AS since,
 to_json(next_attempt_at) #>> '{}' AS next_attempt_at,
 coalesce(CASE WHEN aggregate_type LIKE 'unordered:%' THEN headers ->> 'ce-aggregatetype' END, aggregate_type) AS published_aggregate_type";
 
 const DEAD_LETTERS: &str = "
-SELECT *, dead_letter_id AS id, dead_at AS at, reason AS error, NULL::timestamptz AS next_attempt_at
+SELECT *, dead_letter_id AS id, dead_at AS at, reason AS error, NULL::timestamptz AS next_attempt_at,
+       NULL AS unhandled_type
 FROM dead_letters";
 
-const PARKED: &str = "
-SELECT *, event_id AS id, parked_at AS at, concat_ws(': ', reason, last_error) AS error,
-       NULL::uuid AS dead_letter_id, NULL AS stream
-FROM parked_events";
+const PARKED: &str = concat!(
+    "
+SELECT *, event_id AS id, parked_at AS at, explanation AS error, NULL::uuid AS dead_letter_id, NULL AS stream
+FROM ",
+    explained_parked_events!(),
+    " parked"
+);

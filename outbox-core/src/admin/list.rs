@@ -116,7 +116,7 @@ pub(crate) use event_columns;
 /// all events are published, and the index on `published_at` yields the newest of those, while a
 /// single `ORDER BY` would have to sort the whole outbox.
 const LIST: &str = concat!(
-    "WITH backlog AS (SELECT * FROM outbox_deliveries delivery WHERE published_at IS NULL AND ($2::text IS NULL OR ",
+    "WITH backlog AS (SELECT * FROM outbox_deliveries delivery WHERE published_at IS NULL AND ($2::text[] IS NULL OR ",
     is_outbox_aggregate!("delivery"),
     ")), unpublished AS (",
     with_states!("backlog"),

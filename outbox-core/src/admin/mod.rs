@@ -29,8 +29,9 @@ mod status;
 mod stream_messages;
 mod stream_status;
 mod timeouts;
+mod unhandled;
 
-pub use action::{EventAction, RecordedAction, action_details, actions};
+pub use action::{EventAction, RecordedAction, TouchedEvent, action_details, actions};
 pub use audit::{
     Audit, Finding, FindingKind, Loss, LossAudit, SubscriptionAudit, audit, audit_losses,
 };
@@ -40,7 +41,10 @@ pub use history::{InboxState, SequenceRow, ServiceHistory, Subject, history};
 pub use hooks::{ExternalStep, external_steps};
 pub use ignore::{IgnoredType, ignore};
 pub use impact::{Impact, TypeImpact};
-pub use inbox::{InboxEvent, InboxFilter, InboxMessage, InboxTable, inbox_events, inbox_messages};
+pub use inbox::{
+    InboxCount, InboxEvent, InboxFilter, InboxMessage, InboxTable, count_inbox_events,
+    inbox_events, inbox_messages, subscriptions,
+};
 pub use incidents::{Incident, IncidentReport, LostChanges, incidents, resolve_incidents};
 pub use list::{EventRow, Filter, State, list};
 pub use names::{full_name, is_known, stored_spelling};
@@ -54,7 +58,7 @@ pub use republish::{Republished, republish};
 pub use resolve::{Resolution, Resolved, resolve, resolve_events};
 pub use selection::Selection;
 pub use status::{
-    BlockedAggregate, CdcStatus, Gap, Lease, ParkedCount, Status, SubscriptionCount, Unhandled,
+    BlockedAggregate, CdcStatus, Gap, Lease, NO_HANDLER, ParkedCount, Status, SubscriptionCount,
     status,
 };
 pub use stream_messages::message_of;
@@ -62,9 +66,7 @@ pub use stream_status::{ConsumerStatus, StreamStatus, consumer_status, stream_st
 pub use timeouts::{
     CancelledTimeouts, ScheduledTimeout, TimeoutFilter, cancel_timeouts, scheduled_timeouts,
 };
+pub use unhandled::{Unhandled, unhandled};
 
 pub use crate::recovery::incidents::IncidentKind;
-
-/// The subscription name under which a service's timeouts are parked, and become dead letters.
-pub const TIMEOUTS: &str = crate::timeouts::NAME;
 pub use crate::telemetry::gauges::OldTransaction;

@@ -15,18 +15,16 @@ use super::operator::Operator;
 /// How many digits of a UUID the web UI's tables show.
 const SHORT_ID_DIGITS: usize = 8;
 
-/// An SQL array of the keys that the array `$names` can stand for. Both a type and a key may contain
-/// a slash, so `a/b/c` gives `a/b/c`, `b/c` and `c`.
-macro_rules! keys {
-    ($names:literal) => {
-        concat!(
-            "ARRAY(SELECT substr(name, slash + 1) FROM unnest(",
-            $names,
-            ") name, generate_series(0, length(name)) slash WHERE slash = 0 OR substr(name, slash, 1) = '/')"
-        )
-    };
+/// Returns the keys that `name` can stand for, beginning with `name` itself. Both a type and a key
+/// may contain a slash, so `a/b/c` gives `a/b/c`, `b/c` and `c`.
+pub(super) fn keys(name: &str) -> Vec<&str> {
+    let after_slashes = name.match_indices('/').map(|(slash, _)| &name[slash + 1..]);
+    std::iter::once(name).chain(after_slashes).collect()
 }
-pub(super) use keys;
+
+pub(super) fn keys_of_all(names: &[String]) -> Vec<&str> {
+    names.iter().flat_map(|name| keys(name)).collect()
+}
 
 /// An SQL array of the outbox's aggregate types. The outbox's index begins with the type, so a key
 /// alone is found only together with this list. Each type costs one step through that index.
@@ -41,8 +39,8 @@ macro_rules! outbox_types {
 }
 pub(super) use outbox_types;
 
-/// An SQL condition: the event or the delivery `$row` belongs to the aggregate that $2 names. If
-/// `a/b` is both a key and a type with a key, it means the second.
+/// An SQL condition: the event or the delivery `$row` belongs to the aggregate whose [`keys`] are $2.
+/// If `a/b` is both a key and a type with a key, it means the second.
 ///
 /// The condition settles on one key, because only then does the index return the events in order.
 /// With a list of keys, each page of a replay would sort the whole aggregate.
@@ -50,31 +48,31 @@ macro_rules! is_outbox_aggregate {
     ($row:literal) => {
         concat!(
             "(", $row, ".aggregate_type = ANY (", $crate::admin::names::outbox_types!(), ")
-              AND $2 IN (", $row, ".aggregate_id, ", $row, ".aggregate_type || '/' || ", $row, ".aggregate_id)
+              AND $2[1] IN (", $row, ".aggregate_id, ", $row, ".aggregate_type || '/' || ", $row, ".aggregate_id)
               AND ", $row, ".aggregate_id = (
                   SELECT key FROM unnest(", $crate::admin::names::outbox_types!(), ") type,
-                                  unnest(", $crate::admin::names::keys!("ARRAY[$2::text]"), ") key,
+                                  unnest($2) key,
                                   LATERAL (SELECT FROM outbox_events WHERE (aggregate_type, aggregate_id) = (type, key) LIMIT 1) stored
-                  WHERE $2 IN (key, type || '/' || key)
+                  WHERE $2[1] IN (key, type || '/' || key)
                   ORDER BY length(key) LIMIT 1))"
         )
     };
 }
 pub(super) use is_outbox_aggregate;
 
-/// An SQL condition: one of `$names` names the aggregate of this row of an inbox, whose type is
-/// `aggregate_type` or `$other_type`.
+/// An SQL condition: one of `$names`, whose [`keys`] are `$keys`, names the aggregate of this row of an
+/// inbox. The row's type is `aggregate_type` or `$other_type`.
 ///
 /// An unordered subscription stores `unordered:<event id>` as the aggregate type, so by default the
 /// other type is the real one from the message's header.
 macro_rules! is_inbox_aggregate {
-    ($names:literal) => {
-        $crate::admin::names::is_inbox_aggregate!($names, "(headers ->> 'ce-aggregatetype')")
+    ($names:literal, $keys:literal) => {
+        $crate::admin::names::is_inbox_aggregate!($names, $keys, "(headers ->> 'ce-aggregatetype')")
     };
-    ($names:literal, $other_type:literal) => {
+    ($names:literal, $keys:literal, $other_type:literal) => {
         concat!(
             "(aggregate_id = ANY (",
-            $crate::admin::names::keys!($names),
+            $keys,
             ")
               AND ARRAY[aggregate_id, aggregate_type || '/' || aggregate_id, ",
             $other_type,
@@ -86,12 +84,12 @@ macro_rules! is_inbox_aggregate {
 }
 pub(super) use is_inbox_aggregate;
 
-/// An SQL condition: one of `$names` names the aggregate of this row of `inbox_timeouts`.
+/// The same for a row of `inbox_timeouts`.
 macro_rules! is_timeout_aggregate {
-    ($names:literal) => {
+    ($names:literal, $keys:literal) => {
         concat!(
             "(key = ANY (",
-            $crate::admin::names::keys!($names),
+            $keys,
             ") AND ARRAY[key, (headers ->> 'ce-aggregatetype') || '/' || key] && ",
             $names,
             ")"
@@ -121,12 +119,13 @@ pub async fn stored_spelling(
 }
 
 /// Like [`stored_spelling`], but also completes a short id such as `…9f3a61c2`, with or without the
-/// dots. That reads whole tables, because no index knows how an id ends.
+/// dots, and accepts `order …9f3a61c2` as the web UI prints it. That reads whole tables, because no index knows how an id ends.
 ///
 /// Fails with [`OperatorError::Refused`] if several ids end in these digits.
 pub async fn full_name(operators: &[&Operator], typed: &str) -> Result<String, OperatorError> {
     let typed = without_padding(operators, typed).await?;
-    let (prefix, key) = split(typed);
+    let with_slash = typed.replacen(" …", "/…", 1);
+    let (prefix, key) = split(&with_slash);
     let digits = key.trim_start_matches(['…', '.']).to_ascii_lowercase();
     let is_short =
         digits.len() == SHORT_ID_DIGITS && digits.chars().all(|digit| digit.is_ascii_hexdigit());
@@ -155,12 +154,12 @@ pub async fn is_known(operators: &[&Operator], name: &str) -> Result<bool, Opera
     let id = Uuid::try_parse(name).ok();
     let ids = Vec::from_iter(id.filter(|id| id.to_string() == name));
     for operator in operators {
-        let query = sqlx::query_scalar(IS_KNOWN).bind(&ids).bind(name);
+        let query = sqlx::query_scalar(IS_KNOWN).bind(&ids).bind(keys(name));
         let is_stored = query.fetch_one(&operator.db).await;
         if is_stored.map_err(|error| operator.context(error))? {
             return Ok(true);
         }
-        let actions = actions_on(operator, &ids, &[name.to_owned()]).await;
+        let actions = actions_on(operator, &ids, &[name.to_owned()], &keys(name)).await;
         if !actions.map_err(|error| operator.context(error))?.is_empty() {
             return Ok(true);
         }
@@ -189,13 +188,13 @@ const IS_KNOWN: &str = concat!(
     is_outbox_aggregate!("event"),
     ")    + (SELECT count(*) FROM processed_events WHERE event_id = ANY ($1))
           + (SELECT count(*) FROM inbox_sequences WHERE ",
-    is_inbox_aggregate!("ARRAY[$2::text]", "aggregate_type"),
+    is_inbox_aggregate!("$2[1:1]", "$2", "aggregate_type"),
     ")    + (SELECT count(*) FROM parked_events WHERE event_id = ANY ($1) OR ",
-    is_inbox_aggregate!("ARRAY[$2::text]"),
+    is_inbox_aggregate!("$2[1:1]", "$2"),
     ")    + (SELECT count(*) FROM dead_letters WHERE event_id = ANY ($1) OR dead_letter_id = ANY ($1) OR ",
-    is_inbox_aggregate!("ARRAY[$2::text]"),
+    is_inbox_aggregate!("$2[1:1]", "$2"),
     ")    + (SELECT count(*) FROM inbox_timeouts WHERE event_id = ANY ($1) OR NOT is_started AND ",
-    is_timeout_aggregate!("ARRAY[$2::text]"),
+    is_timeout_aggregate!("$2[1:1]", "$2"),
     ") > 0"
 );
 

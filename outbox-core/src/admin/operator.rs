@@ -55,6 +55,11 @@ impl Operator {
         &self.name
     }
 
+    /// The variable that the database's URL came from.
+    pub fn setting(&self) -> &str {
+        &self.setting
+    }
+
     /// Replaces the operator's name.
     pub fn with_name(self, name: &str) -> Self {
         Self {

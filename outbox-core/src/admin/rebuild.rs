@@ -105,6 +105,7 @@ async fn sharing_tables(
     operator: &Operator,
     subscription: &str,
 ) -> Result<Vec<Projection>, OperatorError> {
+    super::inbox::ensure_subscription(operator, subscription).await?;
     let refuse = |reason| Err(OperatorError::Refused(reason));
     let mut others: Vec<Projection> = sqlx::query_as(PROJECTIONS).fetch_all(&operator.db).await?;
     let mut found: Vec<Projection> = Vec::new();
@@ -112,7 +113,7 @@ async fn sharing_tables(
     while let Some(name) = next {
         let mut releases = Vec::from_iter(others.extract_if(.., |it| it.consumer == name));
         let Some(projection) = releases.pop() else {
-            return refuse(format!("this service has no subscription {name}"));
+            return refuse(format!("no running release has the subscription {name}"));
         };
         // A second row means that two releases are running. An instance of the old release would
         // apply some of the events with its old handlers, and leave the new tables incomplete.

@@ -16,19 +16,23 @@ use uuid::Uuid;
 
 use super::action::ActionInParts;
 use super::error::OperatorError;
+use super::hooks::required_timeouts;
 use super::inbox::{InboxEvent, InboxFilter, InboxTable, inbox_events, waiting_behind};
 use super::operator::{DryRun, Operator};
+use super::timeouts::is_required;
 use crate::consumer::inbox::{self, InFlight, ParkedState};
 use crate::consumer::parked_store;
+use crate::consumer::subscription::TIMEOUTS;
 use crate::db::{column, with_timeout};
 use crate::event::{Envelope, WireMessage};
-use crate::timeouts;
 
 /// The number of aggregates whose messages one statement reads.
 const BATCH_SIZE: usize = 1_000;
 
-/// The number of messages in one row of the audit log. A `jsonb` value ends at 256 MB.
+/// How many messages, and about how many bytes of them, go into one row of the audit log. They pass
+/// through memory several times over, and a `jsonb` value ends at 256 MB.
 const MESSAGES_PER_PART: usize = 10;
+const BYTES_PER_PART: usize = 1024 * 1024;
 
 /// The limit for one batch of reads, or for the transaction of one aggregate.
 const STEP_TIMEOUT: Duration = Duration::from_mins(5);
@@ -100,6 +104,7 @@ pub async fn resolve_events(
     let command = Command {
         inbox_table,
         resolution,
+        required_timeouts: &with_timeout(STEP_TIMEOUT, required_timeouts(operator)).await?,
     };
     let mut request = filter.selection.as_json();
     request["subscription"] = json!(filter.subscription);
@@ -161,6 +166,7 @@ struct Stored<'a> {
     event: Result<Envelope, String>,
     /// True while a consumer makes an attempt.
     is_leased: bool,
+    payload_bytes: usize,
 }
 
 /// Returns the subscription and any well-formed event of one aggregate's events.
@@ -196,6 +202,7 @@ struct Plan<'a> {
     /// The discarded events whose sequences other events have taken.
     conflicts: Vec<Uuid>,
     skipped: Vec<(String, i64, i64)>,
+    largest_payload_bytes: usize,
 }
 
 impl Resolved {
@@ -209,12 +216,13 @@ impl Resolved {
 }
 
 #[derive(Clone, Copy)]
-struct Command {
+struct Command<'r> {
     inbox_table: InboxTable,
     resolution: Resolution,
+    required_timeouts: &'r [String],
 }
 
-impl Command {
+impl Command<'_> {
     /// `operator_actions` stores this name, and the audit's SQL looks for it, so it must never change.
     fn name(self) -> &'static str {
         match (self.inbox_table, self.resolution) {
@@ -259,14 +267,17 @@ impl Command {
                 }),
                 Err(error) => Err(error.to_string()),
             };
-            found.insert((row.consumer, row.id), (event, row.is_leased));
+            let bytes = row.message.payload.len();
+            found.insert((row.consumer, row.id), (event, row.is_leased, bytes));
         }
         let mut take = |entry: &'a InboxEvent| {
-            let (event, is_leased) = found.remove(&(entry.consumer.clone(), entry.id))?;
+            let (event, is_leased, payload_bytes) =
+                found.remove(&(entry.consumer.clone(), entry.id))?;
             Some(Stored {
                 entry,
                 event,
                 is_leased,
+                payload_bytes,
             })
         };
         Ok(aggregates
@@ -318,7 +329,12 @@ impl Command {
         let mut first_kept = state.first_unselected.unwrap_or(i64::MAX);
         for stored in aggregate {
             let refusal = match (self.resolution, &stored.event) {
-                (Resolution::Retry, _) if self.inbox_table == InboxTable::Parked => None,
+                (Resolution::Retry, _) if self.inbox_table == InboxTable::Parked => {
+                    let unhandled_type = stored.entry.unhandled_type.as_ref();
+                    unhandled_type.map(|name| {
+                        format!("it waits for a handler of {name}, so a retry changes nothing")
+                    })
+                }
                 (Resolution::Retry, Err(error)) => {
                     Some(format!("{error}; it can only be discarded"))
                 }
@@ -327,6 +343,12 @@ impl Command {
                 }),
                 // A malformed message blocks no aggregate, so it is enough to delete its row.
                 (Resolution::Discard, Err(_)) => None,
+                (Resolution::Discard, Ok(event))
+                    if stored.entry.consumer == TIMEOUTS
+                        && self.required_timeouts.contains(&event.event_type) =>
+                {
+                    Some(is_required(&event.event_type))
+                }
                 // The attempt may be charging the customer right now, and no discard can stop that.
                 (Resolution::Discard, Ok(event)) if stored.is_leased => {
                     first_kept = first_kept.min(event.sequence);
@@ -353,6 +375,7 @@ impl Command {
                 Some(reason) => plan.refused.push((stored.entry, reason)),
                 None => plan.resolved.push(stored.entry),
             }
+            plan.largest_payload_bytes = plan.largest_payload_bytes.max(stored.payload_bytes);
         }
         plan
     }
@@ -366,7 +389,8 @@ impl Command {
         action: &mut ActionInParts<'_>,
     ) -> sqlx::Result<()> {
         let mut skipped = &*plan.skipped;
-        for entries in plan.resolved.chunks(MESSAGES_PER_PART) {
+        let fitting = BYTES_PER_PART / plan.largest_payload_bytes.max(1);
+        for entries in plan.resolved.chunks(fitting.clamp(1, MESSAGES_PER_PART)) {
             let rows: serde_json::Value = sqlx::query_scalar(AssertSqlSafe(self.sql(ROWS)))
                 .bind(consumer)
                 .bind(column(entries, |entry| entry.id))
@@ -477,7 +501,7 @@ async fn continue_without(
     };
     inbox::skip(tx, consumer, last).await?;
     // Each timeout is an aggregate of its own.
-    if consumer == timeouts::NAME {
+    if consumer == TIMEOUTS {
         inbox::aggregate_query(DISCARD_TIMEOUT, consumer, last)
             .bind(last.id)
             .execute(&mut *tx)

@@ -10,6 +10,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use uuid::Uuid;
 
+use super::names::keys;
 use crate::db::Timestamp;
 
 /// A selection of events. An event must match every field that is set.
@@ -47,7 +48,7 @@ impl Selection {
     {
         sqlx::query_as(sql)
             .bind(&self.ids)
-            .bind(&self.aggregate)
+            .bind(self.aggregate.as_deref().map(keys))
             .bind(&self.event_type)
             .bind(self.since.map(Timestamp))
             .bind(self.until.map(Timestamp))
@@ -94,7 +95,7 @@ macro_rules! selected {
             $state,
             "
   AND ($1::uuid[] IS NULL OR delivery.event_id = ANY ($1))
-  AND ($2::text IS NULL OR ",
+  AND ($2::text[] IS NULL OR ",
             $crate::admin::names::is_outbox_aggregate!("event"),
             ")
   AND ($3::text IS NULL OR event.event_type = $3)

@@ -10,8 +10,12 @@ use super::error::OperatorError;
 use super::hooks;
 use super::incidents::{INCIDENTS, Incident};
 use super::operator::Operator;
+use super::unhandled::{Unhandled, explained_parked_events, unhandled};
 use crate::outbox::states::with_states;
 use crate::telemetry::gauges::{OldTransaction, oldest_transaction};
+
+/// The reason in a [`ParkedCount`] for the events that [`Status::unhandled`] explains.
+pub const NO_HANDLER: &str = "no handler";
 
 const OLD_TRANSACTION_SECONDS: f64 = 60.0;
 
@@ -124,18 +128,6 @@ pub struct ParkedCount {
     pub idle_seconds: f64,
 }
 
-/// The parked events of one type and version for which no running release has a handler.
-#[derive(Debug, Clone, Serialize, FromRow)]
-#[allow(missing_docs)]
-pub struct Unhandled {
-    pub consumer: String,
-    pub event_type: String,
-    pub event_version: i64,
-    pub events: i64,
-    /// A running release handles another version of the type.
-    pub has_other_version: bool,
-}
-
 /// Events of an aggregate that have not arrived, although a later one has.
 #[derive(Debug, Clone, Serialize, FromRow)]
 #[allow(missing_docs)]
@@ -213,8 +205,11 @@ pub async fn status(operator: &Operator) -> Result<Status, OperatorError> {
             .bind(MAX_BLOCKED)
             .fetch_all(db)
             .await?,
-        parked: sqlx::query_as(PARKED).fetch_all(db).await?,
-        unhandled: sqlx::query_as(UNHANDLED).fetch_all(db).await?,
+        parked: sqlx::query_as(PARKED)
+            .bind(NO_HANDLER)
+            .fetch_all(db)
+            .await?,
+        unhandled: unhandled(operator).await?,
         gaps: sqlx::query_as(GAPS).fetch_all(db).await?,
         overdue_timeouts: sqlx::query_as(OVERDUE_TIMEOUTS).fetch_all(db).await?,
         rebuilds: sqlx::query_as("SELECT consumer, next_sequence FROM inbox_rebuilds")
@@ -324,35 +319,20 @@ CROSS JOIN LATERAL (
 ) successors
 ORDER BY shown.failed_at";
 
-const PARKED: &str = "
-SELECT consumer, reason,
+const PARKED: &str = concat!(
+    "
+SELECT consumer, CASE WHEN unhandled_type IS NULL THEN reason ELSE $1 END AS reason,
        count(*) AS events,
        count(*) FILTER (WHERE next_attempt_at <= now()) AS due,
        count(*) FILTER (WHERE next_attempt_at <= now() - interval '10 seconds') AS overdue,
        extract(epoch FROM now() - min(parked_at))::float8 AS oldest_seconds,
        extract(epoch FROM now() - max(scheduled_at))::float8 AS idle_seconds
-FROM parked_events
-GROUP BY consumer, reason
-ORDER BY consumer, reason";
-
-/// The database does not know which types the code ignores. But an instance skips such an event within
-/// seconds, so a type counts only if one of its events has been due for longer.
-const UNHANDLED: &str = r"
-SELECT consumer, event_type, event_version, events,
-       EXISTS (SELECT FROM unnest(handlers) AS handler WHERE regexp_replace(handler, ' v\d+$', '') = event_type) AS has_other_version
-FROM (
-    SELECT consumer, event_type, event_version, count(*) AS events, min(next_attempt_at) AS due_at
-    FROM parked_events WHERE next_attempt_at IS NOT NULL GROUP BY 1, 2, 3
-) queue
-JOIN (
-    SELECT consumer, array_remove(array_agg(handler), NULL) AS handlers
-    FROM inbox_subscriptions LEFT JOIN unnest(handlers) AS handler ON true GROUP BY 1
-) registered USING (consumer)
-LEFT JOIN inbox_event_types USING (consumer, event_type)
-WHERE due_at < now() - interval '10 seconds' AND is_ignored IS NOT TRUE
-  AND event_type || ' v' || event_version <> ALL (handlers)
-ORDER BY due_at
-LIMIT 20";
+FROM ",
+    explained_parked_events!(),
+    " parked
+GROUP BY 1, 2
+ORDER BY 1, 2"
+);
 
 /// Finds the missing sequences of each gap. They begin after the last earlier event that is
 /// applied, parked or a dead letter. For example, if event 1 of order 42 is applied, event 2 is a

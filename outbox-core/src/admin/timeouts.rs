@@ -13,7 +13,8 @@ use uuid::Uuid;
 
 use super::action::record;
 use super::error::OperatorError;
-use super::names::is_timeout_aggregate;
+use super::hooks::required_timeouts;
+use super::names::{is_timeout_aggregate, keys, keys_of_all};
 use super::operator::{DryRun, Operator};
 
 /// A timeout that no instance of the service has taken yet.
@@ -45,7 +46,7 @@ impl TimeoutFilter {
     fn query(&self, sql: &'static str) -> QueryAs<'_, Postgres, ScheduledTimeout, PgArguments> {
         sqlx::query_as(sql)
             .bind(&self.ids)
-            .bind(&self.aggregate)
+            .bind(self.aggregate.as_deref().map(keys))
             .bind(&self.event_type)
     }
 }
@@ -80,11 +81,13 @@ pub(super) async fn timeouts_of(
 ) -> Result<Vec<ScheduledTimeout>, OperatorError> {
     Ok(sqlx::query_as(OF_AGGREGATES)
         .bind(aggregates)
+        .bind(keys_of_all(aggregates))
         .fetch_all(&operator.db)
         .await?)
 }
 
-/// Cancels the matching timeouts, so that their handlers never run.
+/// Cancels the matching timeouts, so that their handlers never run. Refuses if the service requires
+/// one of them.
 ///
 /// The audit log records the timeouts without their payloads, because an operator often cancels a
 /// timeout in order to erase personal data.
@@ -93,27 +96,40 @@ pub async fn cancel_timeouts(
     filter: &TimeoutFilter,
     dry_run: DryRun,
 ) -> Result<CancelledTimeouts, OperatorError> {
-    let cancelled = match dry_run {
-        DryRun::Yes => scheduled_timeouts(operator, filter, None).await?,
-        DryRun::No => delete_and_record(operator, filter).await?,
+    let required = required_timeouts(operator).await?;
+    let mut tx = operator.db.begin().await?;
+    let query = match dry_run {
+        DryRun::Yes => filter.query(LIST).bind(None::<i64>),
+        DryRun::No => filter.query(DELETE),
     };
+    let cancelled = query.fetch_all(&mut *tx).await?;
+    let mut types = cancelled.iter().map(|timeout| &timeout.event_type);
+    if let Some(event_type) = types.find(|event_type| required.contains(event_type)) {
+        return Err(OperatorError::Refused(is_required(event_type)));
+    }
+    if dry_run == DryRun::No && !cancelled.is_empty() {
+        let details = json!({"request": filter, "timeouts": cancelled});
+        record(
+            operator,
+            &mut tx,
+            "timeouts cancel",
+            cancelled.len(),
+            details,
+        )
+        .await?;
+    }
+    tx.commit().await?;
     let mut unknown = filter.ids.clone().unwrap_or_default();
     unknown.retain(|id| cancelled.iter().all(|timeout| timeout.event_id != *id));
     Ok(CancelledTimeouts { cancelled, unknown })
 }
 
-async fn delete_and_record(
-    operator: &Operator,
-    filter: &TimeoutFilter,
-) -> sqlx::Result<Vec<ScheduledTimeout>> {
-    let mut tx = operator.db.begin().await?;
-    let deleted = filter.query(DELETE).fetch_all(&mut *tx).await?;
-    if !deleted.is_empty() {
-        let details = json!({"request": filter, "timeouts": deleted});
-        record(operator, &mut tx, "timeouts cancel", deleted.len(), details).await?;
-    }
-    tx.commit().await?;
-    Ok(deleted)
+/// Why an operator cannot cancel or discard a timeout of this type.
+pub(super) fn is_required(event_type: &str) -> String {
+    format!(
+        "the service requires each {event_type} to run, so it can be neither cancelled nor discarded: \
+         wait for it, or repair what makes it fail and retry it"
+    )
 }
 
 /// The columns of a [`ScheduledTimeout`].
@@ -132,8 +148,8 @@ macro_rules! matching_timeouts {
             " FROM inbox_timeouts
           WHERE payload IS NOT NULL AND NOT is_started
             AND ($1::uuid[] IS NULL OR event_id = ANY ($1))
-            AND ($2::text IS NULL OR ",
-            is_timeout_aggregate!("ARRAY[$2::text]"),
+            AND ($2::text[] IS NULL OR ",
+            is_timeout_aggregate!("$2[1:1]", "$2"),
             ")
             AND ($3::text IS NULL OR event_type = $3) "
         )
@@ -152,7 +168,7 @@ const OF_AGGREGATES: &str = concat!(
     columns!(),
     "FROM inbox_timeouts
      WHERE payload IS NOT NULL AND NOT is_started AND ",
-    is_timeout_aggregate!("$1::text[]"),
+    is_timeout_aggregate!("$1", "$2"),
     " ORDER BY inbox_timeouts.due_at, event_id"
 );
 

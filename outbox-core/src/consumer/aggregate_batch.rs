@@ -104,7 +104,7 @@ impl AggregateBatches {
     fn may_join(&self, in_flight: &InFlight) -> bool {
         let handlers = &self.committer.handlers;
         let route = handlers.find(&in_flight.event);
-        handlers.may_share_transaction(in_flight)
+        in_flight.may_share_transaction(handlers)
             && route
                 .is_none_or(|route| !route.is_external && route.limits.remaining_pause().is_none())
     }

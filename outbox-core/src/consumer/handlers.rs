@@ -19,7 +19,6 @@ use serde::de::DeserializeOwned;
 use tracing::{Instrument, Span};
 
 use super::database_epoch::EpochSource;
-use super::inbox::{InFlight, handler_key};
 use super::limits::CallLimits;
 use super::view::View;
 use crate::config::{ConfigError, ensure};
@@ -156,8 +155,8 @@ impl Handlers {
     /// Up to 250 events that are ready at the same moment then pay for one commit, and
     /// [`Handler::handle_batch`] can serve them with one statement. The consecutive events of a busy
     /// aggregate share a transaction too, unless they have an external call. A handler with one
-    /// quick `INSERT` gets about four times as fast. A handler with slow statements can get slower,
-    /// because the events of one transaction run one after the other.
+    /// quick `INSERT` gets several times as fast, as `docs/benchmarks.md` shows. A handler with slow
+    /// statements can get slower, because the events of one transaction run one after the other.
     ///
     /// # What passes between events
     ///
@@ -220,11 +219,8 @@ impl Handlers {
 
     /// Returns true if the event may take effect in one transaction with other events. An event
     /// without a handler runs none of the application's code, so it needs no permission for that.
-    ///
-    /// A retry never shares, because an event that has failed before will probably fail again, and
-    /// would roll back the other events.
-    pub(super) fn may_share_transaction(&self, in_flight: &InFlight) -> bool {
-        !in_flight.is_retry() && (self.shares_transactions || self.find(&in_flight.event).is_none())
+    pub(super) fn may_share_transaction(&self, event: &Envelope) -> bool {
+        self.shares_transactions || self.find(event).is_none()
     }
 
     pub(super) fn find_version(&self, event_type: &str, version: u32) -> Option<&Arc<Route>> {
@@ -444,6 +440,12 @@ impl<E: DomainEvent + DeserializeOwned + Send + Sync + 'static, H: ExternalHandl
             Ok(ensure_open(tx)?)
         })
     }
+}
+
+/// Returns the name of a handler in `inbox_subscriptions`, such as `OrderPaid v1`. Some SQL
+/// statements build the same text from a stored event, so they must change if this format does.
+pub(super) fn handler_key(event_type: &str, version: u32) -> String {
+    format!("{event_type} v{version}")
 }
 
 fn catch_panic<'a, T>(

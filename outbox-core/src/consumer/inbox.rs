@@ -18,7 +18,7 @@ use tracing::Span;
 use uuid::Uuid;
 
 use super::event_types::{self, KnownType};
-use super::handlers::Handlers;
+use super::handlers::{Handlers, handler_key};
 use super::step::{ConsumerError, Outcome};
 use crate::db::lease::Lease;
 use crate::db::{Timestamp, column};
@@ -108,12 +108,12 @@ impl InFlight {
     pub fn is_retry(&self) -> bool {
         self.state().failures > 0
     }
-}
 
-/// Returns the name of a handler in `inbox_subscriptions`, such as `OrderPaid v1`. Some SQL
-/// statements build the same text from a stored event, so they must change if this format does.
-pub fn handler_key(event_type: &str, version: u32) -> String {
-    format!("{event_type} v{version}")
+    /// A retry never shares a transaction, because an event that has failed before will probably fail
+    /// again, and would roll back the other events.
+    pub fn may_share_transaction(&self, handlers: &Handlers) -> bool {
+        !self.is_retry() && handlers.may_share_transaction(&self.event)
+    }
 }
 
 /// What an event brings along from `parked_events`.

@@ -165,6 +165,8 @@ pub struct Queue {
     pub due: usize,
     /// The time until the queue's first event is due, at most one hour. 0 if an event is due now.
     pub due_in_seconds: f64,
+    /// The queue's first event has been due for more than ten seconds.
+    pub is_overdue: bool,
     #[sqlx(flatten)]
     pub known: KnownType,
 }
@@ -223,6 +225,7 @@ const LIST: &str = "
            ) due) AS due,
            extract(epoch FROM least(greatest(next_attempt_at, now()), now() + interval '1 hour') - now())::float8
                AS due_in_seconds,
+           next_attempt_at < now() - interval '10 seconds' AS is_overdue,
            EXISTS (
                SELECT FROM inbox_subscriptions WHERE consumer = $1 AND event_type || ' v' || event_version = ANY (handlers)
            ) AS has_handler,

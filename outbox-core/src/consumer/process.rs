@@ -337,7 +337,7 @@ impl Processor {
 
     /// Commits the event's effect, by default in a transaction of its own.
     async fn commit(&self, called: CalledEvent) -> Result<Step, HandlerError> {
-        if self.handlers().may_share_transaction(&called.in_flight) {
+        if called.in_flight.may_share_transaction(self.handlers()) {
             self.commit_shared(called).await
         } else {
             self.commit_alone(called, LOCK_TIMEOUT).await

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use sqlx::PgPool;
 
-use super::inbox::handler_key;
+use super::handlers::handler_key;
 use super::{Handlers, Subscription, event_types, other_filters};
 use crate::db::{Timestamp, with_db_timeout};
 use crate::telemetry::health::Health;

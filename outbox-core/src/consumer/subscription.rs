@@ -18,6 +18,9 @@ use crate::nats::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
 use crate::nats::wire::UNORDERED_PREFIX;
 use crate::outbox::Error;
 
+/// The name of the subscription that handles timeouts, and the `source` of every timeout.
+pub(crate) const TIMEOUTS: &str = "timeouts";
+
 /// Which stream a consumer reads, and under which name.
 ///
 /// The name identifies the subscription in two places. On the broker, it names the *durable

@@ -8,6 +8,7 @@ use super::counters::OTHER_TYPE;
 use super::handlers::Handlers;
 use super::other_filters;
 use super::parked_store::Queue;
+use super::subscription::TIMEOUTS;
 use crate::telemetry::metric;
 
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -25,8 +26,12 @@ pub struct UnhandledReport {
 impl UnhandledReport {
     pub fn update(&mut self, consumer: &str, handlers: &Handlers, left: &[Queue]) {
         let mut counts = BTreeMap::from([(OTHER_TYPE, 0)]);
-        // During a deploy, the other release takes its events within seconds.
-        let is_unhandled = |queue: &&Queue| !queue.known.has_handler && queue.due > 0;
+        // During a deploy, the other release takes its events within seconds. No release registers
+        // its handlers of timeouts, so only the time that passes shows that nobody takes those.
+        let is_unhandled = |queue: &&Queue| match consumer {
+            TIMEOUTS => queue.is_overdue,
+            _ => !queue.known.has_handler && queue.due > 0,
+        };
         for queue in left.iter().filter(is_unhandled) {
             let label = if self.log(consumer, handlers, queue) {
                 &queue.event_type
@@ -75,11 +80,38 @@ impl UnhandledReport {
 fn advice(consumer: &str, handlers: &Handlers, queue: &Queue) -> &'static str {
     if other_filters::filter_of(&queue.event_type).is_some() {
         "deploy a release with this subject filter, or retire the filter with `outboxctl ignore`"
-    } else if handlers.has_type(&queue.event_type) || consumer == crate::timeouts::NAME {
+    } else if handlers.has_type(&queue.event_type) || consumer == TIMEOUTS {
         "deploy a handler for this type and version, or run `outboxctl parked discard`"
     } else if queue.known.is_ignored.is_some() {
         "deploy their handler again, or retire it with `outboxctl ignore`"
     } else {
         "deploy a handler, or skip the type with `Handlers::ignoring` or `outboxctl ignore`"
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::consumer::event_types::KnownType;
+
+    #[test]
+    fn a_timeout_is_reported_only_when_another_release_has_had_time_to_take_it() {
+        for is_overdue in [false, true] {
+            let queue = Queue {
+                event_type: "Reminder".to_owned(),
+                event_version: 1,
+                failures: 1,
+                due: 1,
+                due_in_seconds: 0.0,
+                is_overdue,
+                known: KnownType {
+                    has_handler: false,
+                    is_ignored: None,
+                },
+            };
+            let mut report = UnhandledReport::default();
+            report.update(TIMEOUTS, &Handlers::new(), &[queue]);
+            assert_eq!(report.logged_at.contains_key("Reminder"), is_overdue);
+        }
     }
 }

@@ -11,6 +11,7 @@ use uuid::Uuid;
 
 use super::args::{Confirm, Limit, Selector, parse_id};
 use super::progress::Progress;
+use crate::advice::{cost_of_discard, missing_handlers};
 use crate::format::{age, counted};
 use crate::output::{Output, Row, optional};
 
@@ -74,6 +75,7 @@ impl FilterArgs {
             subscription: self.subscription,
             error: self.error,
             limit,
+            offset: 0,
         })
     }
 }
@@ -98,6 +100,9 @@ impl InboxCommand {
                 .await?;
                 let mut output = Output::list(&mut events, limit.limit);
                 table(&mut output, &events, wide);
+                for advice in missing_handlers(operator, &events).await? {
+                    output.warning(advice);
+                }
                 if events.is_empty() {
                     output.line(format!("no {}s", noun(inbox_table)));
                 }
@@ -147,6 +152,9 @@ async fn show(
             output.warning(format!("{error}: it can only be discarded"));
         }
     }
+    for advice in missing_handlers(operator, messages.iter().map(|found| &found.event)).await? {
+        output.warning(advice);
+    }
     Ok(output)
 }
 
@@ -190,8 +198,13 @@ async fn resolve(
             ));
         }
     });
-    if resolution == Resolution::Discard && args.confirm.dry_run() == DryRun::Yes {
-        output.warning("Nothing undoes a discard, not even a replay.");
+    if resolution == Resolution::Discard {
+        if let Some(cost) = cost_of_discard(&result.resolved) {
+            output.warning(cost);
+        }
+        if args.confirm.dry_run() == DryRun::Yes {
+            output.warning("Nothing undoes a discard, not even a replay.");
+        }
     }
     output.excerpt(&result.refused, |output, refused| {
         for (event, reason) in refused {
@@ -199,6 +212,9 @@ async fn resolve(
             output.problem(format!("{id} in {}: {reason}", event.consumer));
         }
     });
+    for advice in missing_handlers(operator, result.refused.iter().map(|(event, _)| event)).await? {
+        output.warning(advice);
+    }
     for id in result.unknown {
         output.problem(format!("no {} has the id {id}", noun(inbox_table)));
     }

@@ -9,7 +9,9 @@ use serde::Deserialize;
 use serde_json::Value;
 use uuid::Uuid;
 
-use super::components::{MAX_BYTES, alerts, escape, table, text, verbatim};
+use super::components::{
+    MAX_BYTES, aggregate_link, alerts, escape, event_link, id_link, table, text, verbatim,
+};
 use super::{LiveRequest, Ui, ask};
 use crate::format::{time, url};
 
@@ -73,7 +75,7 @@ pub(super) async fn log(ui: &Ui, cursor: &Cursor) -> Markup {
     html! {
         (alerts(&errors))
         @if !actions.is_empty() {
-            (table(["Time", "Operator", "Command", "Service", "Count", "Filter"], rows))
+            (table(["Time", "Operator", "Command", "Service", "Count", "Events", "Filter"], rows))
         } @else if errors.is_empty() {
             p { @if before.is_some() { "There is no older action." } @else { "No operator has changed anything." } }
         }
@@ -87,7 +89,7 @@ pub(super) async fn log(ui: &Ui, cursor: &Cursor) -> Markup {
     }
 }
 
-fn row(service: &str, action: &RecordedAction) -> [Markup; 6] {
+fn row(service: &str, action: &RecordedAction) -> [Markup; 7] {
     let total = action.total.filter(|total| *total != action.count);
     [
         html! { time datetime=(action.started_at) { (time(&action.started_at)) } },
@@ -99,28 +101,46 @@ fn row(service: &str, action: &RecordedAction) -> [Markup; 6] {
             @if let Some(total) = total { " of " (total) }
             @if action.ended_at.is_none() { span.error { ", not finished" } }
         },
-        action.request.as_ref().map(filter).unwrap_or_default(),
+        first_event(action),
+        filter(action),
     ]
 }
 
+/// Such as "OrderCreated of order 42, and 119 more".
+fn first_event(action: &RecordedAction) -> Markup {
+    html! {
+        @if let Some(event) = &action.first_event {
+            (escape(event.event_type.as_deref().unwrap_or("a malformed message")))
+            @if let Some(id) = event.event_id { " " (event_link(id)) }
+            @if let (Some(kind), Some(key)) = (&event.aggregate_type, &event.aggregate_id) { " of " (aggregate_link(kind, key)) }
+            @if action.count > 1 { ", and " (action.count - 1) " more" }
+        }
+    }
+}
+
 /// The fields of a request that are set, such as `type: OrderCreated`.
-fn filter(request: &Value) -> Markup {
+fn filter(action: &RecordedAction) -> Markup {
+    let Some(request) = &action.request else {
+        return html! {};
+    };
     let fields = request.as_object().into_iter().flatten();
-    let lines: Vec<String> = fields
+    let lines: Vec<Markup> = fields
         .filter_map(|(name, value)| match value {
             Value::Null => None,
             Value::Array(ids) => match &ids[..] {
                 [] => None,
-                [Value::String(id)] => Some(format!("id: {id}")),
-                _ => Some("a list of ids".to_owned()),
+                // The id may be that of a dead letter, which Find does not know once it is retried.
+                [_] if action.first_event.is_some() => Some(text("its id")),
+                [Value::String(id)] => Some(id_link(&url("/timeline", &[("of", id)]), id)),
+                _ => Some(text("a list of ids")),
             },
-            Value::String(text) => Some(format!("{name}: {text}")),
-            other => Some(format!("{name}: {other}")),
+            Value::String(value) => Some(text(format!("{name}: {value}"))),
+            other => Some(text(format!("{name}: {other}"))),
         })
         .collect();
     html! {
         @if lines.is_empty() { "all" }
-        @for line in &lines { div { (escape(line)) } }
+        @for line in &lines { div { (line) } }
     }
 }
 

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use maud::{Markup, html};
+use outbox_core::admin::OperatorError;
 use tokio::time::sleep;
 
 use super::Ui;
@@ -45,22 +46,23 @@ pub async fn sample_backlog(ui: Ui) {
     loop {
         let started_at = Instant::now();
         let (services, errors) = ui.statuses().await;
-        let events = if errors.is_empty() {
-            services.iter().map(backlog).sum()
-        } else {
-            None
-        };
         ui.backlog.record(Sample {
             at: Instant::now(),
-            events,
+            events: backlog(&services, &errors),
         });
         sleep((started_at.elapsed() * IDLE_FACTOR).clamp(MIN_SAMPLE_INTERVAL, MAX_SAMPLE_INTERVAL))
             .await;
     }
 }
 
+/// The events that wait in all services, or `None` if a server does not respond.
+pub(super) fn backlog(services: &[ServiceStatus], errors: &[OperatorError]) -> Option<u64> {
+    let sum: Option<u64> = services.iter().map(backlog_of).sum();
+    sum.filter(|_| errors.is_empty())
+}
+
 /// The events that wait for a service: in its outbox, in the broker, or parked in its inbox.
-fn backlog(service: &ServiceStatus) -> Option<u64> {
+fn backlog_of(service: &ServiceStatus) -> Option<u64> {
     if !service.broker.errors.is_empty() {
         return None;
     }
@@ -87,30 +89,29 @@ impl BacklogHistory {
         samples.push_back(sample);
     }
 
-    /// Draws the samples, with the newest at the right edge. `is_known` is false if a server does not
-    /// respond now, which the newest sample may be too old to show.
-    pub fn chart(&self, is_known: bool) -> Markup {
-        let samples: Vec<Sample> = self
-            .0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .iter()
-            .copied()
-            .collect();
+    fn samples(&self) -> Vec<Sample> {
+        let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        samples.iter().copied().collect()
+    }
+
+    /// Draws the samples, with the newest at the right edge. `now` is the backlog that the rest of the
+    /// page shows, because the newest sample may be 15 seconds old.
+    pub fn chart(&self, now: Option<u64>) -> Markup {
+        // Without this sample, a peak that the page has shown could be gone at its next update.
+        if now > peak_of(&self.samples()) {
+            self.record(Sample {
+                at: Instant::now(),
+                events: now,
+            });
+        }
+        let samples = self.samples();
         let Some(newest) = samples.last() else {
             return html! {};
         };
-        let peak = samples
-            .iter()
-            .filter_map(|sample| sample.events)
-            .max()
-            .unwrap_or_default();
-        let now = newest
-            .events
-            .filter(|_| is_known)
-            .map_or("unknown".to_owned(), |events| {
-                counted(events as i64, "event")
-            });
+        let peak = peak_of(&samples).unwrap_or_default();
+        let now = now.map_or("unknown".to_owned(), |events| {
+            counted(events as i64, "event")
+        });
         let summary = format!("Now {now}, peak {peak}");
         let measured = samples
             .split(|sample| sample.events.is_none())
@@ -127,6 +128,10 @@ impl BacklogHistory {
             }
         }
     }
+}
+
+fn peak_of(samples: &[Sample]) -> Option<u64> {
+    samples.iter().filter_map(|sample| sample.events).max()
 }
 
 /// A line through consecutive samples, and the area below it. In SVG, y grows downwards.
@@ -167,8 +172,8 @@ mod tests {
                 events,
             });
         }
-        let chart = history.chart(true).into_string();
-        assert!(chart.contains("Now 1 event, peak 40"), "{chart}");
+        let chart = history.chart(Some(2)).into_string();
+        assert!(chart.contains("Now 2 events, peak 40"), "{chart}");
         assert!(
             chart.contains(r#"<polyline points="80,100 100,0">"#),
             "{chart}"

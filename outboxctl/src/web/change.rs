@@ -110,7 +110,9 @@ async fn preview(State(ui): State<Ui>, Query(change): Query<Change>) -> Response
         Ok(content) => respond(&ui, StatusCode::OK, &content),
         Err(error) => {
             let (status, heading) = match error {
-                OperatorError::Refused(_) => (StatusCode::BAD_REQUEST, "Refused"),
+                OperatorError::Refused(_) | OperatorError::NoSubscription { .. } => {
+                    (StatusCode::BAD_REQUEST, "Refused")
+                }
                 _ => (
                     StatusCode::BAD_GATEWAY,
                     "The effect of this repair is unknown",
@@ -235,6 +237,7 @@ async fn progress(ui: Ui, id: Uuid) -> Result<Markup, OperatorError> {
             }
         }
         p.subject.quiet { "Filter: " (escape(&preview.filter.describe())) }
+        @if let Some(list) = preview.list() { p { a href=(list) { "Back to the list" } } }
         p { a href="/actions" { "Audit log" } }
         @if let Some(event_id) = preview.event_id() { p { a href={ "/timeline?of=" (event_id) } { "Timeline" } } }
     })

@@ -1,7 +1,7 @@
 //! Shared HTML components.
 
 use maud::{Markup, html};
-use outbox_core::admin::OperatorError;
+use outbox_core::admin::{InboxEvent, OperatorError};
 use outbox_core::telemetry::error_chain;
 use time::OffsetDateTime;
 use time::macros::format_description;
@@ -46,11 +46,20 @@ pub fn event_link(id: Uuid) -> Markup {
 /// Abbreviates a UUID to its end, because UUIDv7 prefixes repeat.
 pub(super) fn id_link(href: &str, id: &str) -> Markup {
     let is_uuid = Uuid::try_parse(id).is_ok();
-    html! { a.id[is_uuid] href=(href) title=(id) { @if is_uuid { "…" (id[id.len() - 8..]) } @else { (escape(id)) } } }
+    html! { a.id[is_uuid] href=(href) title=(escape(id)) { @if is_uuid { "…" (id[id.len() - 8..]) } @else { (escape(id)) } } }
 }
 
 pub(super) fn aggregate_link(kind: &str, key: &str) -> Markup {
     html! { (escape(kind)) " " (id_link(&url("/timeline", &[("of", &format!("{kind}/{key}"))]), key)) }
+}
+
+/// Nothing for a malformed message, which has no aggregate.
+pub(super) fn aggregate_of(event: &InboxEvent) -> Markup {
+    let aggregate = event
+        .published_aggregate_type
+        .as_ref()
+        .zip(event.aggregate_id.as_ref());
+    html! { @if let Some((kind, key)) = aggregate { (aggregate_link(kind, key)) } }
 }
 
 pub(super) fn ago(at: &str) -> Markup {
@@ -96,7 +105,7 @@ pub(super) fn alerts(errors: &[OperatorError]) -> Markup {
     html! {
         @for error in errors {
             p.error role="alert" {
-                @if !matches!(error, OperatorError::Refused(_)) { "The state of a service is unknown. " }
+                @if !matches!(error, OperatorError::Refused(_) | OperatorError::NoSubscription { .. }) { "The state of a service is unknown. " }
                 (escape(&error_chain(error)))
             }
         }

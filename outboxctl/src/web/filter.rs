@@ -7,6 +7,8 @@ use outbox_core::admin::{self, InboxFilter, Operator, OperatorError, Selection, 
 use serde::{Deserialize, Serialize};
 use service_kit::config::duration;
 
+use crate::format::{fields, url};
+
 /// An empty field matches everything.
 #[derive(Clone, Default, Deserialize, Serialize)]
 #[serde(default)]
@@ -29,6 +31,14 @@ impl Filter {
             of: of.to_string(),
             ..Self::default()
         }
+    }
+
+    /// The address of the list at `path` with this filter, and with `more` parameters.
+    pub fn url(&self, path: &str, more: &[(&str, &str)]) -> String {
+        let fields = fields(self);
+        let set = fields.iter().filter(|(_, value)| !value.is_empty());
+        let query = set.map(|(name, value)| (&**name, &**value));
+        url(path, &Vec::from_iter(query.chain(more.iter().copied())))
     }
 
     pub fn includes(&self, service: &str) -> bool {
@@ -90,7 +100,7 @@ impl Filter {
             selection,
             subscription: given(&self.subscription),
             error: given(&self.error),
-            limit: None,
+            ..InboxFilter::default()
         })
     }
 

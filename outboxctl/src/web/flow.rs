@@ -1,18 +1,17 @@
 //! The overview: problems, and each service's pipeline.
 
-use std::collections::HashSet;
-
 use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
 use outbox_core::admin::{ConsumerStatus, OperatorError, Status};
 
+use super::backlog::backlog;
 use super::blocked::{blocked_aggregates, incidents, leases};
-use super::components::{alerts, escape, figure, verbatim};
+use super::components::{figure, verbatim};
 use super::pipeline::{Stage, StageState, pipeline};
-use super::{LiveRequest, Ui};
+use super::{LiveRequest, Ui, problems};
 use crate::format::{duration, rate, size, url};
-use crate::problems::{Problem, STALL_SECONDS};
+use crate::problems::STALL_SECONDS;
 use crate::status::ServiceStatus;
 
 pub(super) async fn page(State(ui): State<Ui>, request: LiveRequest) -> Response {
@@ -26,13 +25,9 @@ async fn render(ui: Ui) -> Result<Markup, OperatorError> {
             .iter()
             .all(|service| has_no_events(&service.database));
     let has_all_services = errors.is_empty();
-    let is_known = has_all_services
-        && services
-            .iter()
-            .all(|service| service.broker.errors.is_empty());
     Ok(html! {
-        (problems(&services, &errors))
-        @if is_empty { (first_event(ui.hint.as_deref())) } @else { (ui.backlog.chart(is_known)) }
+        (problems::overview(&services, &errors))
+        @if is_empty { (first_event(ui.hint.as_deref())) } @else { (ui.backlog.chart(backlog(&services, &errors))) }
         @for service in services.iter().filter(|service| uses_its_outbox(&service.database)) {
             section id={ "from-" (service.database.service) } {
                 h2 id=[service.database.stream.as_ref().map(|name| format!("stream-{name}"))] { "From " (service.database.service) }
@@ -73,46 +68,6 @@ fn first_event(hint: Option<&str>) -> Markup {
             }
         }
     }
-}
-
-fn problems(services: &[ServiceStatus], errors: &[OperatorError]) -> Markup {
-    let is_healthy =
-        errors.is_empty() && services.iter().all(|service| service.problems.is_empty());
-    // A problem that several services can see has no heading, and is listed once.
-    let mut subjects = HashSet::new();
-    let shared: Vec<&Problem> = services
-        .iter()
-        .flat_map(|service| &service.problems)
-        .filter(|problem| {
-            let subject = problem.shared_subject.as_ref();
-            subject.is_some_and(|subject| subjects.insert(subject))
-        })
-        .collect();
-    html! {
-        section.notice.stuck[!is_healthy] {
-            @if is_healthy {
-                h1 { "No problems" }
-                p.quiet { "Nothing needs an operator." }
-            } @else {
-                h1 { "Action required" }
-                (alerts(errors))
-                @if !shared.is_empty() { (problem_list(&shared)) }
-                @for service in services { (own_problems(service)) }
-            }
-        }
-    }
-}
-
-fn own_problems(service: &ServiceStatus) -> Markup {
-    let is_own = |problem: &&Problem| problem.shared_subject.is_none();
-    let own: Vec<&Problem> = service.problems.iter().filter(is_own).collect();
-    html! {
-        @if !own.is_empty() { h2 { (service.database.service) } (problem_list(&own)) }
-    }
-}
-
-fn problem_list(problems: &[&Problem]) -> Markup {
-    html! { ul { @for problem in problems { li { a href=[&problem.link] { (escape(&problem.text)) } } } } }
 }
 
 fn stages(of: &ServiceStatus, services: &[ServiceStatus], has_all_services: bool) -> Vec<Stage> {

@@ -8,22 +8,33 @@ use maud::{Markup, html};
 use outbox_core::admin::{
     self, InboxEvent, InboxFilter, InboxMessage, InboxTable, Operator, OperatorError,
 };
+use serde::Deserialize;
 use uuid::Uuid;
 
 use super::change::repair_button;
 use super::components::{
-    aggregate_link, ago, alerts, error, event_link, fields, id_link, table, text, verbatim,
+    aggregate_of, ago, alerts, error, escape, event_link, fields, id_link, table, text, verbatim,
 };
 use super::filter::{Filter, input};
-use super::repair::{Repair, TIMEOUTS_ARE_KEPT};
+use super::repair::Repair;
 use super::{LiveRequest, Ui, ask};
+use crate::advice::missing_handlers;
 
-const LIMIT: i64 = 100;
+const PAGE_SIZE: u32 = 100;
+
+#[derive(Clone, Copy, Deserialize)]
+struct Page {
+    #[serde(default)]
+    offset: u32,
+}
 
 pub(super) fn routes(inbox_table: InboxTable) -> Router<Ui> {
-    let list = move |State(ui), Query(filter): Query<Filter>, request: LiveRequest| {
+    let list = move |State(ui),
+                     Query(filter): Query<Filter>,
+                     Query(page): Query<Page>,
+                     request: LiveRequest| {
         request.live(ui, title(inbox_table), move |ui| {
-            list(ui, inbox_table, filter.clone())
+            list(ui, inbox_table, filter.clone(), page)
         })
     };
     let show = move |State(ui), Path(id), request: LiveRequest| {
@@ -49,46 +60,81 @@ fn repairs(inbox_table: InboxTable) -> [Repair; 2] {
     }
 }
 
-async fn list(ui: Ui, inbox_table: InboxTable, filter: Filter) -> Result<Markup, OperatorError> {
+async fn list(
+    ui: Ui,
+    inbox_table: InboxTable,
+    filter: Filter,
+    page: Page,
+) -> Result<Markup, OperatorError> {
     let (reachable, errors) = ui.reachable().await;
-    let [retry, _] = repairs(inbox_table);
     let chosen: Vec<_> = reachable
         .iter()
         .filter(|(_, service)| filter.includes(service))
         .collect();
-    let queries = chosen
-        .iter()
-        .map(|(operator, _)| ask(operator, load_events(operator, inbox_table, &filter)));
+    let queries = chosen.iter().map(|(operator, service)| {
+        let filter = Filter {
+            service: service.clone(),
+            ..filter.clone()
+        };
+        ask(
+            operator,
+            list_of_service(&ui, operator, inbox_table, filter, page),
+        )
+    });
     let lists = join_all(queries).await;
     Ok(html! {
         h1 { (title(inbox_table)) }
         (alerts(&errors))
         (filter.form(&reachable, &input("subscription", "Subscription", &filter.subscription, "any")))
-        @for ((_, service), events) in std::iter::zip(chosen, lists) { section id={ "of-" (service) } {
+        @for ((_, service), list) in std::iter::zip(chosen, lists) { section id={ "of-" (service) } {
             h2 { (service) }
-            @match events {
-                Err(error) => (alerts(&[error])),
-                Ok(events) if events.is_empty() => p.quiet { "No event matches." },
-                Ok(events) => {
-                    (repair_button(&ui, retry, &Filter { service: service.clone(), ..filter.clone() }))
-                    (event_table(inbox_table, &events))
-                    @if events.len() == LIMIT as usize { p.quiet { "These are the first " (LIMIT) "." } }
-                }
-            }
+            (list.unwrap_or_else(|error| alerts(&[error])))
         } }
     })
 }
 
-async fn load_events(
+async fn list_of_service(
+    ui: &Ui,
     operator: &Operator,
     inbox_table: InboxTable,
-    filter: &Filter,
-) -> Result<Vec<InboxEvent>, OperatorError> {
-    let filter = InboxFilter {
-        limit: Some(LIMIT),
-        ..filter.resolve(operator).await?
+    filter: Filter,
+    page: Page,
+) -> Result<Markup, OperatorError> {
+    let mut wanted = filter.resolve(operator).await?;
+    let count = admin::count_inbox_events(operator, inbox_table, &wanted).await?;
+    if count.events == 0 {
+        return Ok(html! { p.quiet { "No event matches." } });
+    }
+    // A repair may have emptied the page that the operator is on.
+    let total = u32::try_from(count.events).unwrap_or(u32::MAX);
+    let offset = page.offset.min((total - 1) / PAGE_SIZE * PAGE_SIZE);
+    let end = offset.saturating_add(PAGE_SIZE).min(total);
+    wanted.offset = offset;
+    wanted.limit = Some(PAGE_SIZE.into());
+    let events = admin::inbox_events(operator, inbox_table, &wanted).await?;
+    let [retry, _] = repairs(inbox_table);
+    let page_at = |offset: u32| {
+        filter.url(
+            &format!("/{inbox_table}"),
+            &[("offset", &offset.to_string())],
+        )
     };
-    admin::inbox_events(operator, inbox_table, &filter).await
+    Ok(html! {
+        (advice(&missing_handlers(operator, &events).await?))
+        @if count.unhandled < count.events { (repair_button(ui, retry, &filter)) }
+        (event_table(inbox_table, &events))
+        @if total > PAGE_SIZE {
+            p.quiet { "These are " (offset + 1) " to " (end) " of " (total) "." }
+            nav aria-label={ "More events of " (filter.service) } {
+                @if offset > 0 { a href=(page_at(offset.saturating_sub(PAGE_SIZE))) { "Previous" } }
+                @if end < total { a href=(page_at(end)) { "Next" } }
+            }
+        }
+    })
+}
+
+fn advice(lines: &[String]) -> Markup {
+    html! { @for line in lines { p.error { (escape(line)) } } }
 }
 
 fn event_table(inbox_table: InboxTable, events: &[InboxEvent]) -> Markup {
@@ -100,12 +146,7 @@ fn event_table(inbox_table: InboxTable, events: &[InboxEvent]) -> Markup {
             ),
             text(&event.consumer),
             text(event.event_type.as_deref().unwrap_or("malformed")),
-            event
-                .published_aggregate_type
-                .as_ref()
-                .zip(event.aggregate_id.as_ref())
-                .map(|(kind, key)| aggregate_link(kind, key))
-                .unwrap_or_default(),
+            aggregate_of(event),
             event.aggregate_sequence.map(text).unwrap_or_default(),
             ago(&event.since),
             error(Some(&event.reason)),
@@ -127,46 +168,60 @@ fn event_table(inbox_table: InboxTable, events: &[InboxEvent]) -> Markup {
 
 async fn show(ui: Ui, inbox_table: InboxTable, id: Uuid) -> Result<Markup, OperatorError> {
     let (reachable, mut errors) = ui.reachable().await;
-    let by_id = InboxFilter {
-        selection: admin::Selection::of(vec![id]),
-        ..InboxFilter::default()
-    };
-    let queries = reachable.iter().map(|(operator, _)| {
+    let queries = reachable.iter().map(|(operator, service)| {
         ask(
             operator,
-            admin::inbox_messages(operator, inbox_table, &by_id),
+            show_in_service(&ui, operator, service, inbox_table, id),
         )
     });
-    let mut found: Vec<(Filter, InboxMessage)> = Vec::new();
-    for ((_, service), answer) in std::iter::zip(&reachable, join_all(queries).await) {
+    let mut found = Vec::new();
+    for answer in join_all(queries).await {
         match answer {
-            Ok(rows) => found.extend(rows.into_iter().map(|row| {
-                let filter = Filter {
-                    subscription: row.event.consumer.clone(),
-                    ..Filter::of(service, id)
-                };
-                (filter, row)
-            })),
+            Ok(messages) => found.extend(messages),
             Err(error) => errors.push(error),
         }
     }
-    let [retry, discard] = repairs(inbox_table);
     Ok(html! {
         h1 { (title(inbox_table)) }
         (alerts(&errors))
         @if found.is_empty() && errors.is_empty() { p { "Not found. The event may have been retried, applied or discarded." } }
-        @for (filter, row) in found {
-            h2 { "Subscription " (text(&filter.subscription)) " of " (filter.service) }
-            @let is_timeout = filter.subscription == admin::TIMEOUTS;
-            (repair_button(&ui, retry, &filter)) " "
-            @if !is_timeout { (repair_button(&ui, discard, &filter)) " " }
-            @if let Some(id) = row.event.event_id { "Timeline " (event_link(id)) }
-            @if is_timeout { p.quiet { (TIMEOUTS_ARE_KEPT) } }
-            (fields(&row.event))
-            h3 { "Headers" }
-            (fields(&row.message.headers))
-            h3 { "Payload" }
-            (verbatim(&row.message.payload))
-        }
+        @for message in found { (message) }
     })
+}
+
+/// Shows the event once for each of the service's subscriptions that has it.
+async fn show_in_service(
+    ui: &Ui,
+    operator: &Operator,
+    service: &str,
+    inbox_table: InboxTable,
+    id: Uuid,
+) -> Result<Vec<Markup>, OperatorError> {
+    let by_id = InboxFilter {
+        selection: admin::Selection::of(vec![id]),
+        ..InboxFilter::default()
+    };
+    let [retry, discard] = repairs(inbox_table);
+    let mut shown = Vec::new();
+    for InboxMessage { event, message } in
+        admin::inbox_messages(operator, inbox_table, &by_id).await?
+    {
+        let filter = Filter {
+            subscription: event.consumer.clone(),
+            ..Filter::of(service, id)
+        };
+        shown.push(html! {
+            h2 { "Subscription " (text(&event.consumer)) " of " (service) }
+            (advice(&missing_handlers(operator, [&event]).await?))
+            @if event.unhandled_type.is_none() { (repair_button(ui, retry, &filter)) " " }
+            (repair_button(ui, discard, &filter)) " "
+            @if let Some(id) = event.event_id { "Timeline " (event_link(id)) }
+            (fields(&event))
+            h3 { "Headers" }
+            (fields(&message.headers))
+            h3 { "Payload" }
+            (verbatim(&message.payload))
+        });
+    }
+    Ok(shown)
 }

@@ -27,6 +27,7 @@ mod jobs;
 mod layout;
 mod live;
 mod pipeline;
+mod problems;
 mod repair;
 mod report;
 mod timeline;
@@ -184,6 +185,7 @@ impl Ui {
     pub fn routes_with(self, home: Router<Self>) -> Router {
         let pages = change::routes(&self)
             .route("/flow", get(flow::page))
+            .route("/problems", get(problems::page))
             .route("/events", get(events::page))
             .route("/timeline", get(timeline::page))
             .merge(inbox::routes(InboxTable::DeadLetters))

@@ -5,7 +5,7 @@ use std::time::Duration;
 use maud::{Markup, html};
 use outbox_core::admin::{
     self, DryRun, InboxEvent, InboxFilter, InboxTable, Operator, OperatorError, Resolution,
-    Resolved, Selection, State, TIMEOUTS, TimeBound,
+    Resolved, Selection, State, TimeBound,
 };
 use outbox_core::db::with_timeout;
 use serde::Deserialize;
@@ -17,9 +17,6 @@ use super::components::{escape, table, text};
 use super::filter::Filter;
 use super::report::{RepairReport, impact_table, inbox_report, incident_table};
 use crate::format::{self, counted};
-
-pub(super) const TIMEOUTS_ARE_KEPT: &str = "The web UI discards no timeout, because a timeout may be all that \
-    follows up on a payment. \"Cancel a timeout\" in the runbook says when outboxctl may discard one.";
 
 const EVENTS_PER_SECOND: u32 = 500;
 
@@ -188,6 +185,20 @@ impl Preview {
             .await
     }
 
+    /// The address of the list from which the operator has chosen the events.
+    pub(super) fn list(&self) -> Option<String> {
+        let path = match &self.target {
+            Target::Inbox(selected) => format!("/{}", selected.inbox_table),
+            Target::Failed(..) | Target::Published(_) => "/events".to_owned(),
+            _ => return None,
+        };
+        let filter = Filter {
+            of: String::new(),
+            ..self.filter.clone()
+        };
+        Some(filter.url(&path, &[]))
+    }
+
     /// The event of a repair that concerns only one.
     pub(super) fn event_id(&self) -> Option<Uuid> {
         match &self.target {
@@ -239,7 +250,7 @@ impl Target {
         match self {
             Self::Inbox(selected) => {
                 let result = selected.resolve(operator, dry_run, progress).await?;
-                Ok(inbox_report(&result, selected.events.len()))
+                Ok(selected.report(&result))
             }
             Self::Failed(ids, error) => {
                 let requeue = admin::requeue(operator, ids, error.as_deref(), dry_run);
@@ -260,17 +271,14 @@ impl InboxEvents {
     /// Makes a dry run, and keeps only the events that it accepts. An event that the preview shows
     /// as refused must not change, even if the reason is gone by the time of the confirmation.
     async fn preview(&mut self, operator: &Operator) -> Result<RepairReport, OperatorError> {
-        let listed = self.events.len();
-        if self.resolution == Resolution::Discard {
-            self.events.retain(|event| event.consumer != TIMEOUTS);
-        }
         let result = self.resolve(operator, DryRun::Yes, |_| {}).await?;
-        let mut report = inbox_report(&result, self.events.len());
-        if self.events.len() < listed {
-            report.summary = html! { p.error { (TIMEOUTS_ARE_KEPT) } (report.summary) };
-        }
+        let report = self.report(&result);
         self.events = result.resolved;
         Ok(report)
+    }
+
+    fn report(&self, result: &Resolved) -> RepairReport {
+        inbox_report(result, self.resolution, self.events.len())
     }
 
     async fn resolve(

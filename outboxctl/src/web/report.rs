@@ -1,9 +1,10 @@
 //! What a preview or a finished repair shows of the events that it concerns.
 
 use maud::{Markup, html};
-use outbox_core::admin::{Impact, InboxEvent, Incident, Repaired, Resolved};
+use outbox_core::admin::{Impact, InboxEvent, Incident, Repaired, Resolution, Resolved};
 
-use super::components::{escape, event_link, table, text};
+use super::components::{aggregate_of, escape, event_link, table, text};
+use crate::advice::cost_of_discard;
 use crate::format::{self, counted};
 
 /// How many events a summary lists.
@@ -39,8 +40,15 @@ fn changed_meanwhile(count: usize) -> Markup {
 }
 
 /// Reports on a retry or a discard of `selected` events.
-pub(super) fn inbox_report(result: &Resolved, selected: usize) -> RepairReport {
+pub(super) fn inbox_report(
+    result: &Resolved,
+    resolution: Resolution,
+    selected: usize,
+) -> RepairReport {
     let summary = html! {
+        @if resolution == Resolution::Discard {
+            @if let Some(cost) = cost_of_discard(&result.resolved) { p.error { (escape(&cost)) } }
+        }
         (changed_meanwhile(selected - result.resolved.len() - result.refused.len()))
         @for (aggregate, first, last) in result.skipped.iter().take(MAX_ROWS) {
             p.error { "The sequences " (first) " to " (last) " of " (escape(aggregate)) " never arrived and are skipped." }
@@ -70,13 +78,14 @@ fn event_table<'a>(events: impl ExactSizeIterator<Item = (&'a InboxEvent, &'a St
     let rows = events.take(MAX_ROWS).map(|(event, reason)| {
         [
             text(event.event_type.as_deref().unwrap_or("malformed")),
+            aggregate_of(event),
             event.event_id.map_or_else(|| text(event.id), event_link),
             text(&event.consumer),
             text(reason),
         ]
     });
     html! {
-        (table(["Type", "Event", "Subscription", "Reason"], rows))
+        (table(["Type", "Aggregate", "Event", "Subscription", "Reason"], rows))
         @if count > MAX_ROWS { p.quiet { "These are the first " (MAX_ROWS) " of " (count) "." } }
     }
 }

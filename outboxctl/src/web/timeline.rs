@@ -16,6 +16,11 @@ use super::{LiveRequest, Ui};
 use crate::format::{elapsed, time};
 use crate::timeline::{Remedy, Timeline, Wait, event_fields};
 
+/// An aggregate can have thousands of events, and the page is sent again whenever it changes. An event
+/// has about four steps.
+const MAX_EVENTS: usize = 100;
+const MAX_STEPS: usize = 4 * MAX_EVENTS;
+
 #[derive(Debug, Clone, Deserialize)]
 pub(super) struct Params {
     /// An event_id, an aggregate id or a correlation id.
@@ -46,7 +51,18 @@ async fn render(ui: Ui, subject: String) -> Result<Markup, OperatorError> {
         .collect();
     let timeline = Timeline::correlated(&operators, &ui.broker, &subject).await?;
     let has_timeouts = timeline.databases.iter().any(|it| !it.timeouts.is_empty());
-    let has_events = timeline.databases.iter().any(|it| !it.outbox.is_empty());
+    let events: Vec<(&str, &EventRow)> = timeline
+        .databases
+        .iter()
+        .flat_map(|history| {
+            history
+                .outbox
+                .iter()
+                .map(|event| (&*history.service, event))
+        })
+        .collect();
+    // The first event that waits holds up the others.
+    let waits = &timeline.waits[..timeline.waits.len().min(MAX_EVENTS)];
     Ok(html! {
         h1 { "Timeline" }
         (alerts(&errors))
@@ -61,19 +77,31 @@ async fn render(ui: Ui, subject: String) -> Result<Markup, OperatorError> {
         @if !timeline.steps.is_empty() { (steps(&timeline)) }
         @if !timeline.waits.is_empty() {
             h2 { "Waiting" }
-            (table(["Event", "Why", "Next attempt", "Repair"], timeline.waits.iter().map(|wait| wait_row(&ui, wait))))
+            (table(["Event", "Why", "Next attempt", "Repair"], waits.iter().map(|wait| wait_row(&ui, wait))))
+            (excerpt_note("first", MAX_EVENTS, timeline.waits.len()))
         }
         @if has_timeouts {
             h2 { "Scheduled timeouts" }
             (timeouts_table(&timeline))
         }
-        @if has_events {
+        @if !events.is_empty() {
             h2 { "Events" }
-            @for history in &timeline.databases {
-                @for event in &history.outbox { (payload(&ui, &history.service, event)) }
-            }
+            (excerpt_note("last", MAX_EVENTS, events.len()))
+            @for (service, event) in last(&events, MAX_EVENTS) { (payload(&ui, service, event)) }
         }
     })
+}
+
+fn last<T>(items: &[T], count: usize) -> &[T] {
+    &items[items.len().saturating_sub(count)..]
+}
+
+fn excerpt_note(which: &str, shown: usize, total: usize) -> Markup {
+    html! {
+        @if total > shown {
+            p.quiet { "These are the " (which) " " (shown) " of " (total) ". " code { "outboxctl show" } " lists all." }
+        }
+    }
 }
 
 fn wait_row(ui: &Ui, wait: &Wait) -> [Markup; 4] {
@@ -118,8 +146,9 @@ fn timeouts_table(timeline: &Timeline) -> Markup {
 fn steps(timeline: &Timeline) -> Markup {
     let started_at = timeline.steps.iter().find_map(|step| step.at);
     html! {
+        (excerpt_note("last", MAX_STEPS, timeline.steps.len()))
         ol.steps {
-            @for step in &timeline.steps {
+            @for step in last(&timeline.steps, MAX_STEPS) {
                 li.stuck[step.needs_operator].pending[step.at.is_none()] {
                     @if let (Some(at), Some(started_at)) = (step.at, started_at) {
                         time title=(at) { (clock(at)) }

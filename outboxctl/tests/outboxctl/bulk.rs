@@ -136,3 +136,16 @@ async fn a_dry_run_does_not_keep_the_payloads_in_memory() {
     let peak_mb = peak.unwrap().parse::<u64>().unwrap() / 1_000;
     assert!(peak_mb < 150, "{peak_mb} MB for 300 MB of payloads");
 }
+
+#[tokio::test]
+async fn large_messages_pass_into_the_audit_log_one_by_one() {
+    let (outbox, ctl) = ledger().await;
+    insert_parked(&outbox.db, "0001", 1, 3).await;
+    let enlarge =
+        "UPDATE parked_events SET payload = convert_to(to_json(repeat('x', 600000))::text, 'UTF8')";
+    run(&outbox.db, enlarge).await;
+
+    ctl.json(&["parked", "discard", "--all", "--yes"]).await;
+    let parts = "SELECT jsonb_array_length(details -> 'events') FROM operator_actions";
+    await_rows(&outbox.db, parts, &["1", "1", "1"]).await;
+}

@@ -53,7 +53,7 @@ const TROUBLE: &str = "
                jsonb_build_object('ce-specversion', '1.0', 'ce-id', '@PARKED@', 'ce-source', source, 'ce-type', event_type,
                                   'ce-aggregatetype', aggregate_type, 'ce-subject', 'other', 'ce-sequence', '5',
                                   'ce-dataschemaversion', '1'),
-               '{}', 'gap', now(), now() - interval '1 hour', true
+               '{}', 'gap', now() + interval '1 hour', now() - interval '1 hour', true
         FROM published WHERE aggregate_sequence = 3;
     INSERT INTO inbox_rebuilds (consumer, next_sequence) VALUES ('balances', 1);
     UPDATE inbox_timeouts SET due_at = now() - interval '1 hour';

@@ -26,3 +26,4 @@ mod ui_live;
 mod ui_outages;
 mod ui_repairs;
 mod ui_support;
+mod unhandled;

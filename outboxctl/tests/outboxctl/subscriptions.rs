@@ -10,7 +10,7 @@ use test_support::things::{TestOutbox, drain, messages};
 use test_support::ui_server::{TOKEN, UiServer, WITH_CHANGES};
 use uuid::Uuid;
 
-use crate::support::load_page;
+use crate::support::{assert_contains, load_page};
 
 /// Of one aggregate, `email` and `ledger` have applied event 1, and have event 2 as a dead letter.
 /// `email` has parked event 3.
@@ -23,7 +23,7 @@ async fn two_subscriptions() -> (TestOutbox, Ctl, String) {
             SELECT $1 AS consumer, event_id, source, aggregate_type, aggregate_id, aggregate_sequence, event_type
             FROM outbox_events, outbox_source
         ), subscribed AS (
-            INSERT INTO inbox_subscriptions (consumer, stream) SELECT $1, stream FROM outbox_source
+            INSERT INTO inbox_subscriptions (consumer, stream, handlers) SELECT $1, stream, '{ThingHappened v1}' FROM outbox_source
         ), processed AS (
             INSERT INTO processed_events (consumer, event_id) SELECT $1, event_id FROM events WHERE aggregate_sequence = 1
         ), dead AS (
@@ -55,13 +55,6 @@ async fn two_subscriptions() -> (TestOutbox, Ctl, String) {
             .unwrap();
     }
     (outbox, ctl, messages[0].headers["ce-subject"].clone())
-}
-
-#[track_caller]
-fn assert_contains(text: &str, parts: &[&str]) {
-    for part in parts {
-        assert!(text.contains(part), "{part} is not in\n{text}");
-    }
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! What several tests of the web UI share.
+//! What several tests share.
 
 use test_support::eventually;
 use test_support::things::WAIT_TIMEOUT;
@@ -20,4 +20,11 @@ pub async fn load_page(ui: &UiServer, path: &str) -> String {
         if has_timed_out { Err(page) } else { Ok(page) }
     })
     .await
+}
+
+#[track_caller]
+pub fn assert_contains(text: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(text.contains(part), "{part} is not in\n{text}");
+    }
 }

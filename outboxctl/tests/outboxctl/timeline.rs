@@ -262,3 +262,32 @@ async fn a_pending_orders_timeline_leads_to_the_repair_and_shows_a_discard() {
     browser.save_screenshot("waiting-discarded").await;
     browser.close().await;
 }
+
+#[tokio::test]
+async fn the_timeline_says_ignored_and_is_found_by_an_aggregate_as_the_tables_print_it() {
+    let shop = Shop::with_parked_check().await;
+    run(
+        &shop.payments.db,
+        "UPDATE processed_events SET is_skipped = true",
+    )
+    .await;
+    let ui = UiServer::start(&shop.ctl, &[]).await;
+
+    let digits = &shop.order.to_string()[28..];
+    let page = load_page(&ui, &format!("/timeline?of=thing+%E2%80%A6{digits}")).await;
+    assert!(page.contains(">ignored ThingHappened<"), "{page}");
+}
+
+#[tokio::test]
+async fn the_timeline_of_a_long_history_shows_its_end() {
+    let (outbox, ctl) = published_outbox(0).await;
+    let append = "SELECT outbox_append('thing', 'long'::text, n, 'Changed', '{}') FROM generate_series(1, 250) n";
+    run(&outbox.db, append).await;
+
+    let page = load_page(&UiServer::start(&ctl, &[]).await, "/timeline?of=thing/long").await;
+    assert!(
+        page.contains("the last 100 of 250") && page.contains("sequence 250<"),
+        "{page}"
+    );
+    assert_eq!(page.matches("<details").count(), 100);
+}

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use test_support::outboxctl::{Ctl, published_outbox};
 use test_support::things::{context, run};
-use test_support::ui_server::UiServer;
+use test_support::ui_server::{UiServer, WITH_CHANGES};
 use uuid::Uuid;
 
 use crate::support::load_page;
@@ -115,6 +115,45 @@ async fn a_timeout_that_the_service_has_taken_is_not_cancelled() {
         "{output:?}"
     );
     assert_eq!(ctl.json(&["dead-letters", "list"]).await[0]["event_id"], id);
+}
+
+#[tokio::test]
+async fn neither_the_cli_nor_the_web_ui_drops_a_timeout_that_the_service_requires() {
+    let (_outbox, ctl) = published_outbox(0).await;
+    let dead = schedule_reminder(&ctl, "42", 0).await;
+    let outbox = Outbox::new(ctl.db.clone());
+    let dispatcher = Dispatcher::new(
+        outbox,
+        Handlers::new().on(Reject),
+        ConsumerConfig::default(),
+    );
+    dispatcher.unwrap().run_once().await.unwrap();
+    let scheduled = schedule_reminder(&ctl, "43", 1).await;
+    let ui = UiServer::start(&ctl, &WITH_CHANGES).await;
+    let preview = "/change?service=things&repair=discard";
+    assert!(load_page(&ui, preview).await.contains("Discard 1"));
+
+    let require = "CREATE FUNCTION outboxctl_required_timeouts() RETURNS TABLE (event_type text)
+                   LANGUAGE sql AS $$ VALUES ('Reminder') $$";
+    run(&ctl.db, require).await;
+    let refusal = "requires each Reminder";
+    let page = load_page(&ui, preview).await;
+    assert!(
+        page.contains(refusal) && !page.contains("Discard 1"),
+        "{page}"
+    );
+    for command in [
+        ["dead-letters", "discard", &dead, "--yes", "--json"],
+        ["timeouts", "cancel", &scheduled, "--yes", "--json"],
+    ] {
+        let output = ctl.run(&command).await;
+        assert!(
+            output.code == 1 && format!("{output:?}").contains(refusal),
+            "{output:?}"
+        );
+    }
+    assert_eq!(keys(&ctl.json(&["dead-letters", "list"]).await), ["42"]);
+    assert_eq!(keys(&ctl.json(&["timeouts", "list"]).await), ["43"]);
 }
 
 #[tokio::test]

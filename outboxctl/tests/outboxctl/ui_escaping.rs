@@ -35,7 +35,9 @@ async fn hostile_content_is_shown_as_text() {
         browser.shows("<script>").await;
         let foreign = "return document.querySelectorAll('main script, main img').length + (window.hacked ?? 0)";
         assert_eq!(browser.run_script(foreign).await, json!(0), "{path}");
-        let text = browser.text().await;
+        let titles =
+            "return [...document.querySelectorAll('[title]')].map((it) => it.title).join()";
+        let text = browser.text().await + browser.run_script(titles).await.as_str().unwrap();
         assert!(!text.contains(['\u{202e}', '\u{1b}']), "{path}: {text:?}");
         assert!(
             text.len() < 100_000,

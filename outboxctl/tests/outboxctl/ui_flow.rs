@@ -10,7 +10,8 @@ use test_support::ui_server::UiServer;
 use time::OffsetDateTime;
 use uuid::Uuid;
 
-use crate::support::load_page;
+use crate::support::{assert_contains, load_page};
+use crate::ui_support::{insert_dead_letters, ledger};
 
 #[tokio::test]
 async fn a_problem_that_two_services_see_is_listed_once() {
@@ -68,4 +69,27 @@ async fn a_service_without_a_stream_shows_its_outbox_only_if_events_wait_there()
     let page = load_page(&UiServer::start(&ctl, &[]).await, "/flow").await;
     assert!(page.contains("<h3>Outbox</h3>"), "{page}");
     assert!(page.contains("Leases in"), "{page}");
+}
+
+#[tokio::test]
+async fn many_problems_of_one_kind_are_a_count_the_first_few_and_a_link() {
+    let (outbox, ctl) = ledger().await;
+    insert_dead_letters(&outbox.db, 1, 147).await;
+    let problems = "CREATE FUNCTION outboxctl_problems() RETURNS TABLE (problem text) LANGUAGE sql
+                    AS $$ SELECT 'charge ' || aggregate_id || ' is not refunded' FROM dead_letters $$";
+    run(&outbox.db, problems).await;
+    let ui = UiServer::start(&ctl, &[]).await;
+
+    let flow = load_page(&ui, "/flow").await;
+    assert_contains(
+        &flow,
+        &[
+            "147 problems",
+            "href=\"/problems",
+            "147 dead letters in ledger",
+        ],
+    );
+    assert_eq!(flow.matches("is not refunded").count(), 3);
+    let all = load_page(&ui, "/problems").await;
+    assert_eq!(all.matches("is not refunded").count(), 147);
 }

@@ -10,7 +10,7 @@ use test_support::ui_server::{TOKEN, UiServer, WITH_CHANGES};
 use test_support::{await_count, await_rows};
 use uuid::Uuid;
 
-use crate::support::load_page;
+use crate::support::{assert_contains, load_page};
 use crate::ui_support::{insert_dead_letters, insert_parked, ledger};
 
 const DEAD_LETTERS: &str = "SELECT count(*) FROM dead_letters";
@@ -56,9 +56,10 @@ async fn a_bulk_retry_outlives_its_page_and_is_one_row_of_the_log() {
     lock.rollback().await.unwrap();
     browser.finds("td[data-name=Count]:not(:has(.error))").await;
     let rows = "return [...document.querySelectorAll('tbody tr')]
-                    .map((row) => [...row.cells].slice(2).map((cell) => cell.innerText))";
+                    .map((row) => [2, 3, 4, 6].map((column) => row.cells[column].innerText))";
     let expected = json!([["dead-letters retry", "things", "120", "error: down"]]);
     assert_eq!(browser.run_script(rows).await, expected);
+    browser.shows("of thing 0001, and 119 more").await;
     await_rows(
         &outbox.db,
         "SELECT aggregate_id FROM dead_letters",
@@ -70,6 +71,9 @@ async fn a_bulk_retry_outlives_its_page_and_is_one_row_of_the_log() {
 
     browser.open(progress.as_str().unwrap()).await;
     browser.shows("Retried 120 of 120 dead letters").await;
+    browser.click("Back to the list").await;
+    browser.shows("thing 0121").await;
+    browser.finds("input[name=error][value=down]").await;
     browser.close().await;
 }
 
@@ -252,22 +256,66 @@ async fn a_release_does_not_run_if_the_worker_holds_other_events_than_in_the_pre
 }
 
 #[tokio::test]
-async fn the_ui_retries_a_timeout_but_does_not_discard_it() {
+async fn a_discard_names_each_type_and_aggregate_and_says_who_makes_the_effect() {
     let (outbox, ctl) = ledger().await;
-    insert_parked(&outbox.db, "0001", 1, 1).await;
-    let id: Uuid =
-        sqlx::query_scalar("UPDATE parked_events SET consumer = 'timeouts' RETURNING event_id")
-            .fetch_one(&outbox.db)
-            .await
-            .unwrap();
+    // The table of a preview ends before the cancellation.
+    insert_dead_letters(&outbox.db, 1, 101).await;
+    let rename =
+        "UPDATE dead_letters SET event_type = 'OrderCancelled' WHERE aggregate_id = '0101'";
+    run(&outbox.db, rename).await;
     let ui = UiServer::start(&ctl, &WITH_CHANGES).await;
 
-    let page = load_page(&ui, &format!("/parked/{id}")).await;
-    assert!(
-        page.contains("Retry…") && !page.contains("Discard…"),
-        "{page}"
+    let preview = load_page(&ui, "/change?service=things&repair=discard").await;
+    let dry_run = ctl.run(&["dead-letters", "discard", "--all"]).await.out;
+    let dry_run = Vec::from_iter(dry_run.split_whitespace()).join(" ");
+    for text in [preview.replace("%2F", "/"), dry_run] {
+        let cost = "no handler ever runs for 1 OrderCancelled, 100 OrderCreated";
+        assert_contains(&text, &[cost, "is then yours to do", "thing/0042"]);
+    }
+}
+
+#[tokio::test]
+async fn the_log_names_the_event_of_a_retried_dead_letter() {
+    let (outbox, ctl) = ledger().await;
+    insert_dead_letters(&outbox.db, 1, 1).await;
+    let listed = &ctl.json(&["dead-letters", "list"]).await[0];
+    let [dead_letter, event] =
+        ["dead_letter_id", "event_id"].map(|id| listed[id].as_str().unwrap());
+    ctl.json(&["dead-letters", "retry", dead_letter, "--yes"])
+        .await;
+
+    let page = load_page(&UiServer::start(&ctl, &[]).await, "/actions").await;
+    assert_contains(
+        &page,
+        &[
+            "OrderCreated",
+            &format!("/timeline?of={event}"),
+            "/timeline?of=thing%2F0001",
+        ],
     );
-    let preview = load_page(&ui, "/change?service=things&repair=discard-parked").await;
-    assert!(preview.contains("discards no timeout"), "{preview}");
-    assert!(!preview.contains("method=\"post\""), "{preview}");
+    assert!(!page.contains(dead_letter), "{page}");
+}
+
+#[tokio::test]
+async fn a_long_list_has_a_total_and_pages() {
+    let (outbox, ctl) = ledger().await;
+    insert_dead_letters(&outbox.db, 1, 147).await;
+    let ui = UiServer::start(&ctl, &[]).await;
+
+    let first = load_page(&ui, "/dead-letters?error=down").await;
+    assert_contains(
+        &first,
+        &[
+            "1 to 100 of 147",
+            "error=down&amp;service=things&amp;offset=100\">Next",
+        ],
+    );
+    for offset in [100, u32::MAX] {
+        let last = load_page(&ui, &format!("/dead-letters?offset={offset}")).await;
+        assert_contains(
+            &last,
+            &["101 to 147 of 147", ">0101<", ">0147<", "Previous"],
+        );
+        assert!(!last.contains(">0100<") && !last.contains("Next"), "{last}");
+    }
 }

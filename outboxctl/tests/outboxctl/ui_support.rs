@@ -4,11 +4,12 @@ use sqlx::PgPool;
 use test_support::outboxctl::Ctl;
 use test_support::things::{TestOutbox, run};
 
-/// A service with the subscription `ledger`.
+/// A service with the subscription `ledger`, which handles `OrderCreated`.
 pub async fn ledger() -> (TestOutbox, Ctl) {
     let outbox = TestOutbox::new().await;
     let ctl = Ctl::of(&outbox).await;
-    let subscribe = "INSERT INTO inbox_subscriptions (consumer, stream) SELECT 'ledger', stream FROM outbox_source";
+    let subscribe = "INSERT INTO inbox_subscriptions (consumer, stream, handlers)
+                     SELECT 'ledger', stream, '{OrderCreated v1}' FROM outbox_source";
     run(&outbox.db, subscribe).await;
     (outbox, ctl)
 }

@@ -10,6 +10,7 @@ mod replay;
 mod scheduled_audit;
 mod show;
 mod status;
+mod timeouts;
 mod ui;
 mod unhandled;
 mod write_off;

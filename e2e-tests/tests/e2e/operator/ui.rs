@@ -24,7 +24,7 @@ async fn the_ui_shows_every_step_of_an_order_and_fits_any_screen() {
         "took the money",
         "applied PaymentCaptured",
         "published OrderPaid",
-        "OrderPaid skipped, no handler",
+        "ignored OrderPaid",
     ] {
         browser.shows(step).await;
     }

@@ -8,7 +8,7 @@ use test_support::{await_rows, eventually, http_client};
 use crate::support::WAIT_TIMEOUT;
 use crate::support::http::send;
 use crate::support::orders::paid;
-use crate::support::outboxctl::payments_ctl;
+use crate::support::outboxctl::{orders_ctl, payments_ctl};
 
 async fn await_log_line(service: &Service, parts: &[&str]) {
     eventually(
@@ -75,6 +75,14 @@ async fn the_log_the_gauge_the_status_and_the_ui_name_a_waiting_type_until_it_is
     let ctl = payments_ctl(&pair);
     let command = "outboxctl ignore OrderGiftWrapped --subscription payment-service";
     ctl.await_problem(command).await;
+    ctl.await_problem("OrderGiftWrapped in version 1, which holds up 2 events")
+        .await;
+    let pasted = Vec::from_iter(command.split(' ').skip(1));
+    let refusal = orders_ctl(&pair).run(&pasted).await.err;
+    assert!(
+        refusal.contains("It belongs to payment-service"),
+        "{refusal}"
+    );
     ctl.await_problem(
         "OrderCreated in version 2, which holds up 1 event: deploy a handler for that",
     )
@@ -125,9 +133,7 @@ async fn the_log_the_gauge_the_status_and_the_ui_name_a_waiting_type_until_it_is
         &["0"],
     )
     .await;
-    let (dry, _) = ctl
-        .dry_run_then_apply(&Vec::from_iter(command.split(' ').skip(1)))
-        .await;
+    let (dry, _) = ctl.dry_run_then_apply(&pasted).await;
     assert_eq!(dry["result"]["events"], 1);
     let (_, action, count, _) = ctl.last_action().await;
     assert_eq!((&*action, count), ("ignore", 1));

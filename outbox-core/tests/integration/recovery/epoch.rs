@@ -110,6 +110,46 @@ async fn after_a_restore_changes_wait_for_the_broker_however_long_it_takes() {
 }
 
 #[tokio::test]
+async fn the_runbook_ends_the_wait_for_the_broker_and_the_comparison_still_follows() {
+    let (_, section) = include_str!("../../../../docs/runbook.md")
+        .split_once("### Accept changes while the broker is away")
+        .unwrap();
+    let statement = section
+        .split("```")
+        .nth(1)
+        .unwrap()
+        .trim_start_matches("sql");
+    for hides_lineage in [false, true] {
+        let fixture = TestOutbox::new().await;
+        reconcile(&fixture).await;
+        begin_new_epoch(&fixture).await;
+        run(
+            &fixture.db,
+            "UPDATE outbox_reconciled_epoch SET lineage = 'the old primary'",
+        )
+        .await;
+        if hides_lineage {
+            let hide = "CREATE OR REPLACE FUNCTION database_lineage() RETURNS text RETURN NULL";
+            run(&fixture.db, hide).await;
+        }
+        assert!(!wait_without_broker(&fixture, &fixture.db).await.0);
+
+        run(&fixture.db, statement).await;
+
+        let state = wait_without_broker(&fixture, &fixture.db).await;
+        assert_eq!(state, (true, String::new()));
+        Outbox::new(fixture.db.clone())
+            .begin(&context())
+            .await
+            .unwrap();
+        let is_compared = "SELECT compared_epoch IS NOT DISTINCT FROM database_epoch() FROM outbox_reconciled_epoch";
+        await_rows(&fixture.db, is_compared, &["f"]).await;
+        reconcile(&fixture).await;
+        await_rows(&fixture.db, is_compared, &["t"]).await;
+    }
+}
+
+#[tokio::test]
 #[ignore = "needs a local PostgreSQL binary"]
 async fn a_restart_opens_the_barrier_without_the_broker_and_a_failover_does_not() {
     let primary = Postgres::start_program().await.unwrap();

@@ -108,7 +108,7 @@ pub struct Switches {
     pub switching: BTreeSet<Fault>,
     /// Why a request has failed. The next request clears this.
     pub failure: Option<(Fault, String)>,
-    /// How many messages the latest "Deliver everything again" has sent.
+    /// How many messages "Deliver everything again" has sent so far.
     pub delivered_again: Option<usize>,
     /// The number of requests so far.
     pub requests: u64,
@@ -244,7 +244,7 @@ impl Faults {
             Fault::RollBackBroker => *store = Some(stack.nats.save_store().await?),
             Fault::DeliverAgain => {
                 let sent = deliver_again(stack).await?;
-                lock(&self.switches).delivered_again = Some(sent);
+                *lock(&self.switches).delivered_again.get_or_insert(0) += sent;
             }
             Fault::SendPoison => send_poison(stack).await?,
         }

@@ -5,7 +5,7 @@
 use anyhow::{Context, ensure};
 use maud::{Markup, PreEscaped, html};
 use pulldown_cmark::html::push_html;
-use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
+use pulldown_cmark::{CodeBlockKind, Event, Options, Parser, Tag, TagEnd};
 use test_support::workspace;
 
 const TOUR: &str = include_str!("../../../../docs/tour.md");
@@ -79,6 +79,18 @@ fn markdown(text: &str) -> Markup {
         Event::Html(_) | Event::InlineHtml(_) => false,
         _ => true,
     });
+    // Only a script from another host could draw a diagram.
+    for index in 1..events.len() {
+        if let [
+            Event::Start(Tag::CodeBlock(CodeBlockKind::Fenced(language))),
+            Event::Text(source),
+            ..,
+        ] = &mut events[index - 1..]
+            && &**language == "mermaid"
+        {
+            *source = "GitHub and most editors draw a diagram here.".into();
+        }
+    }
     let mut page = String::new();
     push_html(&mut page, events.into_iter());
     PreEscaped(page)
@@ -121,6 +133,15 @@ mod tests {
                 "{link}"
             );
         }
+    }
+
+    #[test]
+    fn no_page_shows_the_source_of_a_diagram() {
+        let readme = page("README.md").unwrap().into_string();
+        assert!(
+            readme.contains("a diagram here") && !readme.contains("--&gt;"),
+            "{readme}"
+        );
     }
 
     #[test]

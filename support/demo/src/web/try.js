@@ -3,6 +3,8 @@ document.addEventListener("submit", (event) => {
   const { target: form, submitter: button } = event;
   if (form.method !== "post") return;
   event.preventDefault();
+  // Selected text pauses the updates, and a click on a button leaves it selected.
+  getSelection().removeAllRanges();
   if (button.ariaBusy === "true") return;
   // A switch answers at once. The next update of the page brings its real state.
   if (button.ariaBusy === "false") button.ariaBusy = "true";

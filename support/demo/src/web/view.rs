@@ -183,7 +183,7 @@ fn effect(fault: Fault, switches: &Switches, effects: &Effects) -> Markup {
                 "Lost messages that the relays have published again: " b { (effects.republished) }
             }
             Fault::DeliverAgain => @if let Some(sent) = switches.delivered_again {
-                "Messages sent again: " b { (sent) } ". Duplicates that the inboxes have ignored so far: " b { (effects.duplicates) }
+                "Messages sent again so far: " b { (sent) } ". Duplicates that the inboxes have ignored so far: " b { (effects.duplicates) }
             },
             Fault::SendPoison => @if let Some(newest) = effects.dead_letters.last() {
                 "Set aside: " b { (effects.dead_letters.len()) } ". "

@@ -1,0 +1,61 @@
+//! What the CLI and the web UI both tell an operator about parked events and dead letters.
+
+use std::collections::{BTreeMap, HashSet};
+
+use outbox_core::admin::{self, InboxEvent, Operator, OperatorError, Unhandled};
+
+use crate::format::{events, shell_word};
+
+/// Returns a line for each missing handler that one of `listed` waits for.
+pub async fn missing_handlers(
+    operator: &Operator,
+    listed: impl IntoIterator<Item = &InboxEvent>,
+) -> Result<Vec<String>, OperatorError> {
+    let needed: HashSet<(&String, &String)> = listed
+        .into_iter()
+        .filter_map(|event| Some((&event.consumer, event.unhandled_type.as_ref()?)))
+        .collect();
+    if needed.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut unhandled = admin::unhandled(operator).await?;
+    unhandled.retain(|missing| needed.contains(&(&missing.consumer, &missing.event_type)));
+    Ok(unhandled.iter().map(missing_handler).collect())
+}
+
+pub fn missing_handler(unhandled: &Unhandled) -> String {
+    let Unhandled {
+        consumer,
+        event_type,
+        event_version,
+        ..
+    } = unhandled;
+    let waiting = format!(
+        "no running release of {consumer} handles {event_type} in version {event_version}, which holds up {}",
+        events(unhandled.events)
+    );
+    if unhandled.has_other_version {
+        return format!("{waiting}: deploy a handler for that version");
+    }
+    format!(
+        "{waiting}: deploy a handler, or skip the type for good: outboxctl ignore {} --subscription {}",
+        shell_word(event_type),
+        shell_word(consumer)
+    )
+}
+
+/// Says what a discard of these events leaves undone, and names each type, even if a table shows only
+/// the first events. Returns `None` if all are malformed, and so could never have had an effect.
+pub fn cost_of_discard(discarded: &[InboxEvent]) -> Option<String> {
+    let mut counts = BTreeMap::new();
+    for event_type in discarded.iter().flat_map(|event| &event.event_type) {
+        *counts.entry(event_type).or_insert(0) += 1;
+    }
+    let types = Vec::from_iter(counts.iter().map(|(name, count)| format!("{count} {name}")));
+    (!types.is_empty()).then(|| {
+        format!(
+            "After a discard, no handler ever runs for {}. Whatever it would have done, such as a refund, is then yours to do.",
+            types.join(", ")
+        )
+    })
+}

@@ -1,0 +1,94 @@
+//! What needs an operator: the first few problems of each kind on Flow, and the others on a page of
+//! their own.
+
+use std::collections::HashSet;
+
+use axum::extract::State;
+use axum::response::Response;
+use maud::{Markup, html};
+use outbox_core::admin::OperatorError;
+
+use super::components::{alerts, escape};
+use super::{LiveRequest, Ui};
+use crate::problems::Problem;
+use crate::status::ServiceStatus;
+
+/// How many problems of one kind a page shows.
+#[derive(Clone, Copy, PartialEq)]
+enum Length {
+    Overview = 3,
+    Full = 1_000,
+}
+
+pub(super) async fn page(State(ui): State<Ui>, request: LiveRequest) -> Response {
+    let render = async |ui: Ui| {
+        let (services, errors) = ui.statuses().await;
+        Ok::<_, OperatorError>(notice(&services, &errors, Length::Full))
+    };
+    request.live(ui, "Problems", render).await
+}
+
+pub(super) fn overview(services: &[ServiceStatus], errors: &[OperatorError]) -> Markup {
+    notice(services, errors, Length::Overview)
+}
+
+fn notice(services: &[ServiceStatus], errors: &[OperatorError], length: Length) -> Markup {
+    let is_healthy =
+        errors.is_empty() && services.iter().all(|service| service.problems.is_empty());
+    // A problem that several services can see has no heading, and is listed once.
+    let mut subjects = HashSet::new();
+    let shared: Vec<&Problem> = services
+        .iter()
+        .flat_map(|service| &service.problems)
+        .filter(|problem| {
+            let subject = problem.shared_subject.as_ref();
+            subject.is_some_and(|subject| subjects.insert(subject))
+        })
+        .collect();
+    html! {
+        section.notice.stuck[!is_healthy] {
+            @if is_healthy {
+                h1 { "No problems" }
+                p.quiet { "Nothing needs an operator." }
+            } @else {
+                h1 { "Action required" }
+                (alerts(errors))
+                @if !shared.is_empty() { ul { (items(&shared)) } }
+                @for service in services { (own_problems(service, length)) }
+            }
+        }
+    }
+}
+
+fn own_problems(service: &ServiceStatus, length: Length) -> Markup {
+    let is_own = |problem: &&Problem| problem.shared_subject.is_none();
+    let own: Vec<&Problem> = service.problems.iter().filter(is_own).collect();
+    let name = &service.database.service;
+    html! {
+        @if !own.is_empty() {
+            h2 id={ "problems-" (name) } { (name) }
+            ul { @for alike in own.chunk_by(|a, b| a.kind == b.kind) { (of_one_kind(alike, name, length)) } }
+        }
+    }
+}
+
+fn of_one_kind(problems: &[&Problem], service: &str, length: Length) -> Markup {
+    let shown = length as usize;
+    let Some(kind) = problems[0].kind.filter(|_| problems.len() > shown) else {
+        return items(problems);
+    };
+    html! {
+        li {
+            b { (problems.len()) " " (kind) } ". These are the first " (shown) ". "
+            @match length {
+                Length::Overview => a href={ "/problems#problems-" (service) } { "Show more" },
+                Length::Full => { code { "outboxctl status" } " lists all." }
+            }
+            ul { (items(&problems[..shown])) }
+        }
+    }
+}
+
+fn items(problems: &[&Problem]) -> Markup {
+    html! { @for problem in problems { li { a href=[&problem.link] { (escape(&problem.text)) } } } }
+}
