@@ -15,7 +15,7 @@ use std::mem::take;
 use clap::ValueEnum;
 use faults::Fault;
 use futures::future::LocalBoxFuture;
-use futures::{FutureExt, StreamExt, TryStreamExt};
+use futures::{FutureExt, StreamExt};
 use parts::Parts;
 pub use report::{Anomaly, Report, Row};
 use shop::Shop;
@@ -62,15 +62,16 @@ pub enum Mistake {
     UnsupervisedRelay,
 }
 
-/// The results of both shops under the same fault.
+/// The results of both shops under the same fault. An error means that a run has not finished, for
+/// example on an overloaded machine, and says nothing about its shop.
 #[derive(Debug)]
 pub struct Comparison {
     /// The mistake.
     pub mistake: Mistake,
     /// The shop that makes it.
-    pub with_mistake: Report,
+    pub with_mistake: anyhow::Result<Report>,
     /// The shop built on outbox-core.
-    pub with_outbox_core: Report,
+    pub with_outbox_core: anyhow::Result<Report>,
 }
 
 impl Mistake {
@@ -153,18 +154,18 @@ impl Mistake {
         )
     }
 
-    async fn compare(self) -> anyhow::Result<Comparison> {
+    async fn compare(self) -> Comparison {
         let with_mistake = self.parts();
         let with_outbox_core = Parts::with_outbox_core();
-        let (with_mistake, with_outbox_core) = tokio::try_join!(
+        let (with_mistake, with_outbox_core) = tokio::join!(
             run(self.fault(), &with_mistake),
             run(self.fault(), &with_outbox_core)
-        )?;
-        Ok(Comparison {
+        );
+        Comparison {
             mistake: self,
             with_mistake,
             with_outbox_core,
-        })
+        }
     }
 }
 
@@ -172,16 +173,13 @@ impl Mistake {
 const MAX_CONCURRENCY: usize = 9;
 
 /// Compares each mistake with outbox-core. The future is boxed, so that it is compiled only once.
-///
-/// # Errors
-/// A server does not start or respond.
-pub fn compare(mistakes: &[Mistake]) -> LocalBoxFuture<'_, anyhow::Result<Vec<Comparison>>> {
+pub fn compare(mistakes: &[Mistake]) -> LocalBoxFuture<'_, Vec<Comparison>> {
     let comparisons = mistakes
         .iter()
         .map(|mistake| mistake.compare().boxed_local());
     futures::stream::iter(comparisons)
         .buffered(MAX_CONCURRENCY)
-        .try_collect()
+        .collect()
         .boxed_local()
 }
 
@@ -195,4 +193,20 @@ async fn run(fault: Fault, parts: &Parts) -> anyhow::Result<Report> {
     fault.inject(&mut shop, parts).await?;
     let measured = take(&mut *shop.measured.lock().await);
     Ok(Report::read(&shop.db, measured).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    #[ignore = "long drill"]
+    async fn a_run_whose_events_are_still_on_their_way_is_not_judged() {
+        let gets_no_cpu = async |_: &process::Process| std::future::pending().await;
+        let parts = Parts::with_outbox_core().with_consumer(gets_no_cpu);
+        let error = run(Fault::RequestDiesAfterCommit, &parts)
+            .await
+            .unwrap_err();
+        assert_eq!(error.to_string(), "events are still on their way");
+    }
 }

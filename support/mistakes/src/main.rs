@@ -31,18 +31,42 @@ async fn run(mistakes: &[Mistake]) -> anyhow::Result<()> {
         [mistake] => format!("{} versus outbox-core", mistake.name()),
         mistakes => format!("{} mistakes versus outbox-core", mistakes.len()),
     };
-    let comparisons = step(&title, compare(mistakes)).await?;
+    let comparisons = step(&title, async { anyhow::Ok(compare(mistakes).await) }).await?;
     match &comparisons[..] {
         [comparison] => show_orders(comparison),
         comparisons => show_table(comparisons),
     }
+    let mut unfinished = 0;
+    for comparison in &comparisons {
+        for (shop, result) in runs(comparison) {
+            if let Err(error) = result {
+                unfinished += 1;
+                let name = comparison.mistake.name();
+                print_line!(
+                    "{DIM}{name}, {}, has not finished:{PLAIN} {error:#}",
+                    shop.to_lowercase()
+                );
+            }
+        }
+    }
+    let mut finished = comparisons.iter().flat_map(|it| &it.with_outbox_core);
     ensure!(
-        comparisons
-            .iter()
-            .all(|comparison| comparison.with_outbox_core.anomalies().is_empty()),
+        finished.all(|report| report.anomalies().is_empty()),
         "the shop built on outbox-core has anomalies too"
     );
+    ensure!(
+        unfinished == 0,
+        "{unfinished} of {} runs are not judged. If the machine is overloaded, name their mistakes one by one",
+        2 * comparisons.len()
+    );
     Ok(())
+}
+
+fn runs(comparison: &Comparison) -> [(&'static str, &anyhow::Result<Report>); 2] {
+    [
+        ("With the mistake", &comparison.with_mistake),
+        ("With outbox-core", &comparison.with_outbox_core),
+    ]
 }
 
 fn show_table(comparisons: &[Comparison]) {
@@ -51,17 +75,12 @@ fn show_table(comparisons: &[Comparison]) {
         "mistake",
         "with the mistake"
     );
-    for Comparison {
-        mistake,
-        with_mistake,
-        with_outbox_core,
-    } in comparisons
-    {
-        let red = color(with_mistake);
-        let green = color(with_outbox_core);
+    for comparison in comparisons {
+        let [(left_style, left), (right_style, right)] =
+            runs(comparison).map(|(_, result)| verdict(result));
         print_line!(
-            "{CYAN}{:<26}{PLAIN}{red}{with_mistake:<28}{PLAIN}{green}{with_outbox_core}{PLAIN}",
-            mistake.name()
+            "{CYAN}{:<26}{PLAIN}{left_style}{left:<28}{PLAIN}{right_style}{right}{PLAIN}",
+            comparison.mistake.name()
         );
     }
     print_line!(
@@ -71,23 +90,17 @@ fn show_table(comparisons: &[Comparison]) {
     print_line!("{DIM}Why each one looks right, and what prevents it:{PLAIN} docs/tour.md");
 }
 
-fn show_orders(
-    Comparison {
-        mistake,
-        with_mistake,
-        with_outbox_core,
-    }: &Comparison,
-) {
+fn show_orders(comparison: &Comparison) {
+    let mistake = comparison.mistake;
     print_line!(
         "\n{BOLD}{}{PLAIN}\n{}",
         mistake.title(),
         mistake.fault_title()
     );
-    for (title, report) in [
-        ("With the mistake", with_mistake),
-        ("With outbox-core", with_outbox_core),
-    ] {
-        print_line!("\n{BOLD}{title}:{PLAIN} {}{report}{PLAIN}", color(report));
+    for (title, result) in runs(comparison) {
+        let (style, verdict) = verdict(result);
+        print_line!("\n{BOLD}{title}:{PLAIN} {style}{verdict}{PLAIN}");
+        let Ok(report) = result else { continue };
         print_line!("{DIM}  {:<12}{:<24}charged{PLAIN}", "", "committed");
         for row in &report.rows {
             let line = format!("  {:<12}{:<24}{}", row.subject, row.expected, row.actual);
@@ -104,10 +117,10 @@ fn show_orders(
     );
 }
 
-fn color(report: &Report) -> Style {
-    if report.anomalies().is_empty() {
-        GREEN
-    } else {
-        RED
+fn verdict(result: &anyhow::Result<Report>) -> (Style, String) {
+    match result {
+        Ok(report) if report.anomalies().is_empty() => (GREEN, report.to_string()),
+        Ok(report) => (RED, report.to_string()),
+        Err(_) => (DIM, "not finished".to_owned()),
     }
 }

@@ -1,6 +1,6 @@
 //! A shop for one run: order-service and billing on a database and a stream that no other run uses.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Result;
 use async_nats::jetstream;
@@ -19,11 +19,14 @@ use super::report::Row;
 
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Pending work is stuck after this time without progress.
-const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A missing charge is lost after this time with nothing in flight.
-const QUIET_PERIOD: Duration = Duration::from_millis(700);
+/// Pending work is stuck after this many polls without progress. Polls are counted in place of
+/// seconds, because an overloaded machine slows them down together with the work.
+const STALL_POLLS: u32 = 100;
+
+/// A missing charge is lost after this many polls with nothing in flight.
+const QUIET_POLLS: u32 = 14;
 
 /// changes: what order-service has committed, the truth. charges: what billing made of it.
 /// deadline: a charge after this moment is late.
@@ -94,6 +97,8 @@ struct Progress {
     unsent: i64,
     /// Acknowledged, and still to be applied.
     parked: i64,
+    /// Billing reads the WAL in place of the stream.
+    reads_wal: bool,
     #[sqlx(skip)]
     unacknowledged: u64,
 }
@@ -104,7 +109,8 @@ SELECT (SELECT count(*) FROM charges) AS charges,
                               EXCEPT SELECT order_id, status FROM charges) AS missing) AS missing,
        (SELECT count(*) FROM outbox WHERE NOT sent) +
        (SELECT count(*) FROM outbox_deliveries WHERE published_at IS NULL) AS unsent,
-       (SELECT count(*) FROM parked_events) AS parked";
+       (SELECT count(*) FROM parked_events) AS parked,
+       EXISTS (SELECT FROM pg_replication_slots WHERE database = current_database()) AS reads_wal";
 
 impl Shop {
     /// A new shop, on a broker of its own if the fault needs one.
@@ -220,27 +226,29 @@ impl Shop {
     /// Waits until no event is in flight. Returns false if one is stuck.
     pub async fn wait_until_idle(&self) -> Result<bool> {
         let mut last = None;
-        let mut since = Instant::now();
+        let mut unchanged = 0;
         loop {
             let mut progress: Progress = sqlx::query_as(PROGRESS).fetch_one(&self.db).await?;
             // Without a consumer, nothing is done.
-            progress.unacknowledged = self
-                .deliveries()
-                .await
-                .map_or(u64::MAX, |(_, waiting)| waiting);
-            if last.as_ref() != Some(&progress) {
-                since = Instant::now();
+            if !progress.reads_wal {
+                let deliveries = self.deliveries().await;
+                progress.unacknowledged = deliveries.map_or(u64::MAX, |(_, waiting)| waiting);
             }
+            unchanged = if last.as_ref() == Some(&progress) {
+                unchanged + 1
+            } else {
+                0
+            };
             let is_idle =
                 progress.unsent == 0 && progress.parked == 0 && progress.unacknowledged == 0;
-            if is_idle && (progress.missing == 0 || since.elapsed() > QUIET_PERIOD) {
+            if is_idle && (progress.missing == 0 || unchanged > QUIET_POLLS) {
                 return Ok(true);
             }
-            if since.elapsed() > STALL_TIMEOUT {
+            if unchanged > STALL_POLLS {
                 return Ok(false);
             }
             last = Some(progress);
-            sleep(Duration::from_millis(50)).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }

@@ -1,24 +1,42 @@
 //! Each mistake fails where outbox-core does not.
 
-use mistakes::{Mistake, compare};
+use std::process::Command;
+
+use mistakes::{Mistake, Report, compare};
 use test_support::workspace;
 
 #[tokio::test]
 #[ignore = "long drill"]
 async fn each_mistake_causes_an_anomaly_that_outbox_core_prevents() {
-    let comparisons = compare(Mistake::all()).await.unwrap();
-    let harmless: Vec<_> = comparisons
-        .iter()
-        .filter(|comparison| comparison.with_mistake.anomalies().is_empty())
-        .collect();
-    let anomalies: Vec<_> = comparisons
-        .iter()
-        .filter(|comparison| !comparison.with_outbox_core.anomalies().is_empty())
-        .collect();
-    assert!(
-        harmless.is_empty() && anomalies.is_empty(),
-        "mistakes without an anomaly: {harmless:#?}\nanomalies with outbox-core: {anomalies:#?}"
-    );
+    let mut comparisons = compare(Mistake::all()).await;
+    let is_harmless =
+        |result: &anyhow::Result<Report>| Some(result.as_ref().ok()?.anomalies().is_empty());
+    comparisons.retain(|it| {
+        [&it.with_mistake, &it.with_outbox_core].map(is_harmless) != [Some(false), Some(true)]
+    });
+    assert!(comparisons.is_empty(), "{comparisons:#?}");
+}
+
+#[test]
+#[ignore = "long drill"]
+fn a_run_that_fails_says_so_and_leaves_the_other_results() {
+    // Only `delete-at-once` starts a broker of its own.
+    let output = Command::new(env!("CARGO_BIN_EXE_mistakes"))
+        .args(["dual-write", "delete-at-once"])
+        .env("E2E_NATS_URL", "no://broker")
+        .output()
+        .unwrap();
+    let table = String::from_utf8_lossy(&output.stdout);
+    let table = Vec::from_iter(table.split_whitespace()).join(" ");
+    for row in [
+        "dual-write not finished not finished",
+        "delete-at-once 6 lost no anomaly",
+    ] {
+        assert!(
+            table.contains(row) && !output.status.success(),
+            "{output:?}"
+        );
+    }
 }
 
 #[test]

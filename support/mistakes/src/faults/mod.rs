@@ -7,7 +7,7 @@ mod stores;
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use futures::{FutureExt, TryFutureExt};
 use tokio::time::sleep;
 
@@ -57,7 +57,8 @@ impl Fault {
         }
     }
 
-    /// Injects the fault, and waits until the shop is idle.
+    /// Injects the fault, and waits until the shop is idle. Fails if an event is still on its way in
+    /// the end, because a report would call that event lost.
     pub async fn inject(self, shop: &mut Shop, parts: &Parts) -> Result<()> {
         if self == Self::BillingDies {
             shop.billing = shop.billing.with_crash_at("before the commit");
@@ -87,7 +88,8 @@ impl Fault {
             .await?
         {
             shop.expire_deadline().await?;
-            with_relay_and_billing(shop, parts, shop.wait_until_idle()).await?;
+            let is_idle = with_relay_and_billing(shop, parts, shop.wait_until_idle()).await?;
+            ensure!(is_idle, "events are still on their way");
         }
         Ok(())
     }

@@ -34,13 +34,16 @@ pub async fn empty_broker(shop: &Shop, parts: &Parts) -> Result<()> {
         .empty_store()
         .await?;
     shop.ensure_stream().await?;
-    // Time enough for a relay that notices. The others leave the stream as it is.
-    let _ = wait_until(
-        Duration::from_secs(5),
-        "the stream holds every event again",
-        is_complete,
-    )
-    .await;
+    // Only an outbox that has noted where its events are in the stream can notice that they are gone.
+    let can_notice = "SELECT EXISTS (SELECT FROM outbox_deliveries)";
+    if sqlx::query_scalar(can_notice).fetch_one(&shop.db).await? {
+        wait_until(
+            WAIT_TIMEOUT,
+            "the stream holds every event again",
+            is_complete,
+        )
+        .await?;
+    }
     // The messages that were on their way to billing are lost in the crash too.
     shop.billing.broker_proxy.blackhole();
     shop.billing.broker_proxy.cut();
