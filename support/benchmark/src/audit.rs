@@ -17,7 +17,7 @@ use crate::usage::{Usage, run_to_end};
 const REAL_ORDERS: u64 = 40_000;
 const HISTORY_EVENTS: u64 = 5_000_000;
 const WAITING_EVENTS: u64 = 1_000_000;
-const ORDERS_PER_SECOND: u64 = 10;
+const ORDERS_PER_SECOND: u64 = 50;
 
 const SCHEDULED: &[&str] = &["audit", "--losses", "--json"];
 const FULL: &[&str] = &["audit", "--json"];
@@ -59,6 +59,7 @@ async fn audit_long_history(bench: &mut Bench, pair: &Pair, ctl: &Ctl) -> anyhow
     bench.row(&format!("{events} events"), "s", alone.seconds);
     bench.memory(alone.megabytes);
 
+    let duration = duration.max(bench.p99_duration(ORDERS_PER_SECOND));
     let p99 = async || {
         let orders = pair.pay(ORDERS_PER_SECOND, duration).await?;
         anyhow::Ok(pair.placed_to_paid(&orders).await?.p99)

@@ -187,7 +187,7 @@ async fn latency(bench: &Bench, mode: Mode) -> anyhow::Result<Percentiles> {
     let outbox = Outbox::new(bench).await?;
     let running = Running::start(&outbox, mode).await?;
     let mut subscriber = outbox.nats.client().await?.subscribe("bench.*").await?;
-    let events = (bench.rate * bench.load_duration.as_secs()) as usize;
+    let events = (bench.rate * bench.p99_duration(bench.rate).as_secs()) as usize;
     let arrivals = tokio::spawn(async move {
         let mut arrivals = HashMap::new();
         while arrivals.len() < events

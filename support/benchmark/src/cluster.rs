@@ -24,7 +24,7 @@ pub const REPLICAS: usize = 3;
 const RELAYS: usize = 2;
 
 /// Orders a second.
-const RATE: u64 = 30;
+pub const RATE: u64 = 30;
 pub const GATEWAY_LATENCY: Duration = Duration::from_millis(300);
 
 pub const GOOD_AMOUNT: i64 = 12_500;

@@ -10,7 +10,7 @@ use test_support::{Service, wait_until};
 use tokio::time::sleep;
 
 use crate::Bench;
-use crate::cluster::{BAD_AMOUNT, Cluster, GATEWAY_LATENCY, GOOD_AMOUNT, REPLICAS};
+use crate::cluster::{BAD_AMOUNT, Cluster, GATEWAY_LATENCY, GOOD_AMOUNT, RATE, REPLICAS};
 
 /// The default of `GATEWAY_CONCURRENCY`.
 const CONCURRENCY: usize = 32;
@@ -19,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 
 pub async fn failing_orders(bench: &mut Bench) -> anyhow::Result<()> {
     let cluster = Cluster::start(bench).await?;
-    let steady = cluster.pay(bench.load_duration).await?;
+    let steady = cluster.pay(bench.p99_duration(RATE)).await?;
     let random_half = || {
         if fastrand::bool() {
             BAD_AMOUNT
@@ -27,7 +27,9 @@ pub async fn failing_orders(bench: &mut Bench) -> anyhow::Result<()> {
             GOOD_AMOUNT
         }
     };
-    let orders = cluster.place(2 * bench.load_duration, random_half).await?;
+    let orders = cluster
+        .place(2 * bench.p99_duration(RATE), random_half)
+        .await?;
     let others = cluster.latency(&orders).await?;
     bench
         .row("p99 of others, half fail", "ms", others.p99)
@@ -115,20 +117,22 @@ async fn kill_relay_with_lease(cluster: &Cluster) -> anyhow::Result<()> {
 /// The replicas of order-service stay, because the load has no balancer.
 pub async fn rolling_deploy(bench: &mut Bench) -> anyhow::Result<()> {
     let cluster = Cluster::start(bench).await?;
-    let steady = cluster.pay(bench.load_duration).await?;
+    let steady = cluster.pay(bench.p99_duration(RATE)).await?;
+    // One deploy is shorter than the load, and the orders after it would hide its cost.
+    let ends_at = Instant::now() + bench.p99_duration(RATE);
     let deploy = async {
-        for process in cluster
-            .payments
-            .replicas
-            .iter()
-            .chain(&cluster.payments.relays)
-            .chain(&cluster.orders.relays)
-        {
-            restart(process).await?;
+        let Cluster {
+            orders, payments, ..
+        } = &cluster;
+        let processes = [&payments.replicas, &payments.relays, &orders.relays];
+        while Instant::now() < ends_at {
+            for process in processes.into_iter().flatten() {
+                restart(process).await?;
+            }
         }
         Ok(())
     };
-    let (deploying, ()) = tokio::try_join!(cluster.pay(bench.load_duration), deploy)?;
+    let (deploying, ()) = tokio::try_join!(cluster.pay(bench.p99_duration(RATE)), deploy)?;
     bench
         .row("placed to paid p50", "ms", steady.p50)
         .baseline(GATEWAY_LATENCY.as_millis() as f64)
@@ -148,7 +152,7 @@ async fn restart(process: &Service) -> anyhow::Result<()> {
 
 pub async fn open_snapshot(bench: &mut Bench) -> anyhow::Result<()> {
     let cluster = Cluster::start(bench).await?;
-    let before = cluster.pay(bench.load_duration).await?;
+    let before = cluster.pay(bench.p99_duration(RATE)).await?;
     let db = &cluster.orders.db;
     let mut snapshot = PgConnection::connect_with(&db.connect_options()).await?;
     sqlx::raw_sql("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM orders LIMIT 1")
@@ -174,7 +178,7 @@ pub async fn open_snapshot(bench: &mut Bench) -> anyhow::Result<()> {
     cluster.pay(bench.load_duration / 2).await?;
     checkpoint(db).await?;
 
-    let after = cluster.pay(bench.load_duration).await?;
+    let after = cluster.pay(bench.p99_duration(RATE)).await?;
     bench
         .row("p99 under an open snapshot", "ms", after.p99)
         .baseline(before.p99)
@@ -185,14 +189,14 @@ pub async fn open_snapshot(bench: &mut Bench) -> anyhow::Result<()> {
 
 pub async fn parked_events(bench: &mut Bench) -> anyhow::Result<()> {
     let cluster = Cluster::start(bench).await?;
-    let before = cluster.pay(bench.load_duration).await?;
+    let before = cluster.pay(bench.p99_duration(RATE)).await?;
     sqlx::query(PARK)
         .bind((200_000 / bench.smaller) as i64)
         .bind(BAD_AMOUNT)
         .execute(&cluster.payments.db)
         .await?;
     checkpoint(&cluster.payments.db).await?;
-    let after = cluster.pay(bench.load_duration).await?;
+    let after = cluster.pay(bench.p99_duration(RATE)).await?;
     bench
         .row("p99 beside parked events", "ms", after.p99)
         .baseline(before.p99)

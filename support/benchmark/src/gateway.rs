@@ -64,7 +64,7 @@ pub async fn gateway_latency(bench: &mut Bench) -> anyhow::Result<()> {
 async fn measure_latency(bench: &Bench, has_outliers: bool) -> anyhow::Result<(Percentiles, f64)> {
     let (url, _gateway) = serve(capturing_gateway(has_outliers)).await?;
     let pair = Pair::start(bench, &[("PAYMENT_GATEWAY_URL", &url)]).await?;
-    let orders = pair.pay(RATE, bench.load_duration).await?;
+    let orders = pair.pay(RATE, bench.p99_duration(RATE)).await?;
     let sql =
         "SELECT order_id FROM payments WHERE order_id = ANY ($1) AND charge_id LIKE 'normal-%'";
     let others: Vec<Uuid> = sqlx::query_scalar(sql)

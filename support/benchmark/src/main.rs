@@ -37,7 +37,7 @@ struct Options {
     /// Print JSON instead of a table
     #[arg(long)]
     json: bool,
-    /// Every ratio within 10 minutes, less exact
+    /// Every ratio within 15 minutes, less exact
     #[arg(long)]
     quick: bool,
     /// Only check that each part runs, in this build
@@ -109,7 +109,7 @@ enum Part {
     CdcBacklog,
     /// Inbox and payment, versus a plain consumer
     Consumer,
-    /// Order to paid, everything on this machine
+    /// Placed to paid, versus GROUP_COMMIT=off
     Loop,
     /// The same through PgBouncer
     Pooler,
@@ -157,6 +157,8 @@ struct Bench {
     /// Orders a second in the part `latency`.
     rate: u64,
     load_duration: Duration,
+    /// How many orders a p99 is taken from. Of 120 orders, it would be the second slowest.
+    p99_orders: u64,
     /// Measurements per side of a comparison.
     rounds: u32,
     part: String,
@@ -196,6 +198,12 @@ impl Bench {
             met: None,
         });
         &mut self.rows[index]
+    }
+
+    /// How long a load of `rate` orders a second must last for its p99.
+    fn p99_duration(&self, rate: u64) -> Duration {
+        self.load_duration
+            .max(Duration::from_secs(self.p99_orders.div_ceil(rate)))
     }
 
     fn memory(&mut self, megabytes: f64) {
@@ -272,6 +280,7 @@ async fn bench(options: Options) -> anyhow::Result<()> {
             (_, true) => 4,
             _ => 20,
         }),
+        p99_orders: if options.smoke { 0 } else { 1_000 },
         rounds: if is_short { 1 } else { 3 },
         part: String::new(),
         rows: Vec::new(),

@@ -18,10 +18,19 @@ const BACKLOG: u64 = 300_000;
 const NETWORK_DELAY: Duration = Duration::from_millis(5);
 
 /// Clients place orders as fast as they can. The time until the last one is paid counts too.
+/// In the baseline, each request has a transaction of its own.
 pub async fn end_to_end(bench: &mut Bench) -> anyhow::Result<()> {
     let pair = Pair::start(bench, &[]).await?;
-    let rate = sustained_rate(&pair, bench.load_duration).await?;
-    bench.row("orders paid, sustained", "orders/s", rate);
+    let ungrouped = Pair::start(bench, &[("GROUP_COMMIT", "off")]).await?;
+    let (rate, baseline) = bench
+        .alternate(
+            async || sustained_rate(&pair, bench.load_duration).await,
+            async || sustained_rate(&ungrouped, bench.load_duration).await,
+        )
+        .await?;
+    bench
+        .row("orders paid, sustained", "orders/s", rate)
+        .baseline(baseline);
     Ok(())
 }
 
@@ -58,7 +67,7 @@ pub async fn latency(bench: &mut Bench) -> anyhow::Result<()> {
     let pair = Pair::start(bench, &[]).await?;
     let rate = bench.rate;
     let latency = pair
-        .placed_to_paid(&pair.pay(rate, bench.load_duration).await?)
+        .placed_to_paid(&pair.pay(rate, bench.p99_duration(rate)).await?)
         .await?;
     bench.row(&format!("POST → paid p50 at {rate}/s"), "ms", latency.p50);
     bench.row(&format!("POST → paid p99 at {rate}/s"), "ms", latency.p99);
