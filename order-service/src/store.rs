@@ -146,6 +146,7 @@ impl Cursor {
 ///
 /// `orders` has an index by customer, an index by status and an index by time alone. One prepared plan
 /// cannot choose among them, so each has a branch here, and only the branch that fits the filter runs.
+/// With a plain `status = $2`, that plan could search the index by time, and read all of it for a rare status.
 pub(crate) async fn list(
     db: &PgPool,
     filter: &Filter,
@@ -160,7 +161,8 @@ pub(crate) async fn list(
                version AS "version!", created_at AS "created_at!", updated_at AS "updated_at!"
         FROM (
             (SELECT * FROM older WHERE customer_id = $1 AND ($2::text IS NULL OR status = $2) ORDER BY created_at DESC, id DESC LIMIT $5)
-            UNION ALL (SELECT * FROM older WHERE $1 IS NULL AND status = $2 ORDER BY created_at DESC, id DESC LIMIT $5)
+            UNION ALL (SELECT * FROM older WHERE $1 IS NULL AND $2 IS NOT NULL AND status = ANY (ARRAY[$2])
+                       ORDER BY status, created_at DESC, id DESC LIMIT $5)
             UNION ALL (SELECT * FROM older WHERE $1 IS NULL AND $2 IS NULL ORDER BY created_at DESC, id DESC LIMIT $5)
         ) page
         ORDER BY created_at DESC, id DESC

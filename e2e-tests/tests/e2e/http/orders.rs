@@ -7,8 +7,9 @@ use e2e_tests::Pair;
 use futures::future::join_all;
 use reqwest::Method;
 use serde_json::{Value, json};
-use test_support::eventually;
 use test_support::requests::send_repeating_503;
+use test_support::things::run;
+use test_support::{await_count, eventually, http_client};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::io::AsyncWriteExt;
@@ -390,6 +391,39 @@ async fn a_page_holds_the_limit_and_a_cursor_only_if_more_orders_follow() {
             "{limit}"
         );
     }
+}
+
+/// PostgreSQL may keep one plan for all filters once it has run a statement five times.
+#[tokio::test]
+async fn no_filter_of_the_list_reads_the_whole_table() {
+    const ORDERS: i64 = 5_000;
+    let pair = Pair::start().await;
+    let fill = format!(
+        "SET LOCAL orders.allow_change_without_event = on;
+         INSERT INTO orders (id, customer_id, status, amount, currency, version)
+         SELECT gen_random_uuid(), gen_random_uuid(), 'paid', 1, 'EUR', 2 FROM generate_series(1, {ORDERS});
+         ANALYZE orders"
+    );
+    run(&pair.orders_db, &fill).await;
+    let service = &pair.orders[0];
+
+    let customer = format!("&customer_id={}", Uuid::nil());
+    for filter in ["", "&status=pending", &customer].repeat(30) {
+        let url = service.url(&format!("/orders?limit=1{filter}"));
+        let response = send_repeating_503(http_client().get(url)).await;
+        assert_eq!(response.status, 200);
+    }
+
+    // A connection reports its statistics at the latest when it ends.
+    service.terminate(WAIT_TIMEOUT).await.unwrap();
+    let connections = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'order-service'";
+    await_count(&pair.orders_db, connections, 0).await;
+    let read = "SELECT (seq_tup_read + idx_tup_fetch)::bigint FROM pg_stat_user_tables WHERE relname = 'orders'";
+    let read: i64 = sqlx::query_scalar(read)
+        .fetch_one(&pair.orders_db)
+        .await
+        .unwrap();
+    assert!((1..ORDERS).contains(&read), "{read} rows were read");
 }
 
 #[tokio::test]
