@@ -107,7 +107,8 @@ const PROGRESS: &str = "
 SELECT (SELECT count(*) FROM charges) AS charges,
        (SELECT count(*) FROM (SELECT order_id, status FROM changes AS change (order_id, status)
                               EXCEPT SELECT order_id, status FROM charges) AS missing) AS missing,
-       (SELECT count(*) FROM outbox WHERE NOT sent) +
+       -- A relay that remembers its position never comes back for an earlier row.
+       (SELECT count(*) FROM outbox, relay_position WHERE NOT sent AND id > last_id) +
        (SELECT count(*) FROM outbox_deliveries WHERE published_at IS NULL) AS unsent,
        (SELECT count(*) FROM parked_events) AS parked,
        EXISTS (SELECT FROM pg_replication_slots WHERE database = current_database()) AS reads_wal";

@@ -1,9 +1,8 @@
 //! Each mistake fails where outbox-core does not.
 
-use std::process::Command;
-
 use mistakes::{Mistake, Report, compare};
-use test_support::workspace;
+use test_support::{Nats, new_database, workspace};
+use tokio::process::Command;
 
 #[tokio::test]
 #[ignore = "long drill"]
@@ -17,20 +16,24 @@ async fn each_mistake_causes_an_anomaly_that_outbox_core_prevents() {
     assert!(comparisons.is_empty(), "{comparisons:#?}");
 }
 
-#[test]
+#[tokio::test]
 #[ignore = "long drill"]
-fn a_run_that_fails_says_so_and_leaves_the_other_results() {
-    // Only `delete-at-once` starts a broker of its own.
+async fn a_run_that_fails_says_so_and_leaves_the_other_results() {
+    // `delete-at-once` needs a broker of its own, which the program may not start here.
     let output = Command::new(env!("CARGO_BIN_EXE_mistakes"))
-        .args(["dual-write", "delete-at-once"])
-        .env("E2E_NATS_URL", "no://broker")
+        .args(["delete-at-once", "dual-write"])
+        .env("E2E_SERVERS", "given")
+        .env_remove("E2E_BROKER")
+        .env("E2E_DATABASE_URL", new_database("mistakes").await.unwrap())
+        .env("E2E_NATS_URL", Nats::shared().await.unwrap().url())
         .output()
+        .await
         .unwrap();
     let table = String::from_utf8_lossy(&output.stdout);
     let table = Vec::from_iter(table.split_whitespace()).join(" ");
     for row in [
-        "dual-write not finished not finished",
-        "delete-at-once 6 lost no anomaly",
+        "delete-at-once not finished not finished",
+        "dual-write 2 lost no anomaly",
     ] {
         assert!(
             table.contains(row) && !output.status.success(),
