@@ -44,17 +44,30 @@ pub fn missing_handler(unhandled: &Unhandled) -> String {
     )
 }
 
-/// Says what a discard of these events leaves undone, and names each type, even if a table shows only
-/// the first events. Returns `None` if all are malformed, and so could never have had an effect.
+/// Says what a discard of these events leaves undone, and names each type with its first aggregate,
+/// even if a table ends before them. Returns `None` if all are malformed, and so could never have had an effect.
 pub fn cost_of_discard(discarded: &[InboxEvent]) -> Option<String> {
-    let mut counts = BTreeMap::new();
-    for event_type in discarded.iter().flat_map(|event| &event.event_type) {
-        *counts.entry(event_type).or_insert(0) += 1;
+    let mut by_type = BTreeMap::new();
+    for event in discarded {
+        if let (Some(name), Some(kind), Some(key)) = (
+            &event.event_type,
+            &event.published_aggregate_type,
+            &event.aggregate_id,
+        ) {
+            by_type.entry(name).or_insert((kind, key, 0)).2 += 1;
+        }
     }
-    let types = Vec::from_iter(counts.iter().map(|(name, count)| format!("{count} {name}")));
+    let types = Vec::from_iter(
+        by_type
+            .iter()
+            .map(|(name, (kind, key, count))| match count {
+                1 => format!("{name} of {kind}/{key}"),
+                _ => format!("{name} of {kind}/{key} and {} more", count - 1),
+            }),
+    );
     (!types.is_empty()).then(|| {
         format!(
-            "After a discard, no handler ever runs for {}. Whatever it would have done, such as a refund, is then yours to do.",
+            "After a discard, no handler ever runs for {}. Whatever the handler would have done, such as a refund, is then yours to do.",
             types.join(", ")
         )
     })

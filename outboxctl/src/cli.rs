@@ -142,7 +142,7 @@ async fn name_the_database(
         let subscriptions = admin::subscriptions(&other).await;
         if subscriptions.is_ok_and(|names| names.contains(name)) {
             advice = format!(
-                "It belongs to {}, so repeat the command with --database-url \"${}\"",
+                "It belongs to {}, so run the command with that service's database, which is in {} here",
                 other.service().await?,
                 other.setting()
             );

@@ -29,7 +29,7 @@ pub struct RecordedAction {
     pub total: Option<i64>,
     /// What the operator has selected, such as a filter. Its `ids` has at most the first two.
     pub request: Option<Value>,
-    /// The first event that the action has changed, if the action has kept a copy of its row.
+    /// The first event that the action has changed, if the action has kept its row or its id.
     pub first_event: Option<Json<TouchedEvent>>,
 }
 
@@ -252,8 +252,12 @@ SELECT action_id, operator, command, event_count AS count,
                'aggregate', (details #>> '{target,aggregate_type}') || '/' || (details #>> '{target,aggregate_id}')
            )), '{}')
        ) AS request,
-       (first_event - 'headers') || jsonb_strip_nulls(jsonb_build_object('aggregate_type', first_event #> '{headers,ce-aggregatetype}'))
-           AS first_event
+       coalesce(
+           (first_event - 'headers') || jsonb_strip_nulls(jsonb_build_object('aggregate_type', first_event #> '{headers,ce-aggregatetype}')),
+           nullif(jsonb_strip_nulls(jsonb_build_object(
+               'event_id', details #> '{event_ids,0}', 'event_type', CASE WHEN event_count = 1 THEN details #> '{result,impact,types,0,event_type}' END
+           )), '{}')
+       ) AS first_event
 FROM (
     SELECT action_id, operator, command, event_count, started_at, ended_at, details - 'events' AS details,
            jsonb_path_query_first(details, '$.*[0] ? (exists(@.aggregate_id) && exists(@.event_id))') - 'payload' AS first_event

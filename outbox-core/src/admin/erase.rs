@@ -27,6 +27,7 @@ use uuid::Uuid;
 use super::action::record;
 use super::audit::losses::aggregate::{PublishedEvent, first_missing};
 use super::error::OperatorError;
+use super::hooks::required_timeouts;
 use super::operator::{DryRun, Operator, TimeBound};
 use super::stream_messages::scan_headers;
 use super::stream_status::stream_status;
@@ -333,6 +334,7 @@ async fn checkpoint(service: &Operator, stream: &str, reader: &str) -> sqlx::Res
 async fn ensure_finished(service: &Operator, target: &Target<'_>) -> Result<(), OperatorError> {
     let unfinished: Vec<String> = target
         .query(UNFINISHED)
+        .bind(required_timeouts(service).await?)
         .try_map(|row| row.try_get(0))
         .fetch_all(&service.db)
         .await?;
@@ -410,13 +412,14 @@ WHERE command = 'erase' AND details -> 'target' @> jsonb_build_object('source', 
 /// has taken a due timeout, its headers are in `parked_events` or `dead_letters`, so the first two
 /// parts find it. They do not offer a discard, because the event's effect would be lost.
 const UNFINISHED: &str = concat!(
-    "SELECT format('%s is parked in %s (wait, or retry the event)', event_type, consumer) FROM parked_events WHERE",
+    "SELECT format('%s is parked in %s (wait, or see why with `outboxctl parked list`)', event_type, consumer) FROM parked_events WHERE",
     of_aggregate!(),
     "UNION SELECT format('%s is a dead letter in %s (retry the event)', event_type, consumer) FROM dead_letters WHERE",
     of_aggregate!(),
-    "UNION SELECT format('the timeout %s is due at %s (wait, or if its handler is no longer needed, '
-                         'run `outboxctl timeouts cancel %s --yes` on that database)',
-                         event_type, date_trunc('second', due_at), event_id)
+    "UNION SELECT format('the timeout %s is due at %s (wait%s)', event_type, date_trunc('second', due_at),
+                         CASE WHEN event_type <> ALL ($5) THEN format(
+                             ', or if its handler is no longer needed, run `outboxctl timeouts cancel %s --yes` on that database', event_id
+                         ) END)
      FROM inbox_timeouts WHERE key = $3 AND headers ->> 'ce-aggregatetype' = $2
      ORDER BY 1"
 );

@@ -74,7 +74,7 @@ pub(crate) async fn problems(db: &PgPool) -> sqlx::Result<Vec<String>> {
 }
 
 /// Returns the types of timeout that no operator may cancel or discard.
-pub(crate) async fn required_timeouts(operator: &Operator) -> sqlx::Result<Vec<String>> {
+pub async fn required_timeouts(operator: &Operator) -> sqlx::Result<Vec<String>> {
     if !is_defined(&operator.db, "outboxctl_required_timeouts").await? {
         return Ok(Vec::new());
     }

@@ -61,6 +61,13 @@ pub struct InboxEvent {
     pub next_attempt_at: Option<String>,
 }
 
+impl InboxEvent {
+    /// Returns true if this is a timeout of one of these types.
+    pub fn is_timeout_of(&self, types: &[String]) -> bool {
+        self.consumer == TIMEOUTS && self.event_type.iter().any(|own| types.contains(own))
+    }
+}
+
 /// An [`InboxEvent`] with its message.
 #[derive(Debug, FromRow)]
 #[allow(missing_docs)]

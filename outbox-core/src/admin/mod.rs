@@ -38,7 +38,7 @@ pub use audit::{
 pub use erase::{Erased, erase};
 pub use error::OperatorError;
 pub use history::{InboxState, SequenceRow, ServiceHistory, Subject, history};
-pub use hooks::{ExternalStep, external_steps};
+pub use hooks::{ExternalStep, external_steps, required_timeouts};
 pub use ignore::{IgnoredType, ignore};
 pub use impact::{Impact, TypeImpact};
 pub use inbox::{
@@ -58,8 +58,8 @@ pub use republish::{Republished, republish};
 pub use resolve::{Resolution, Resolved, resolve, resolve_events};
 pub use selection::Selection;
 pub use status::{
-    BlockedAggregate, CdcStatus, Gap, Lease, NO_HANDLER, ParkedCount, Status, SubscriptionCount,
-    status,
+    BlockedAggregate, CdcStatus, Gap, Lease, MAX_LISTED, NO_HANDLER, ParkedCount, Status,
+    SubscriptionCount, status,
 };
 pub use stream_messages::message_of;
 pub use stream_status::{ConsumerStatus, StreamStatus, consumer_status, stream_status};

@@ -118,14 +118,26 @@ pub async fn stored_spelling(
     Ok(typed.to_owned())
 }
 
-/// Like [`stored_spelling`], but also completes a short id such as `…9f3a61c2`, with or without the
-/// dots, and accepts `order …9f3a61c2` as the web UI prints it. That reads whole tables, because no index knows how an id ends.
+/// Like [`stored_spelling`], but also accepts what the web UI prints: `order 42`, and a short id such
+/// as `…9f3a61c2`, with or without the dots. A short id reads whole tables, because no index knows how
+/// an id ends.
 ///
 /// Fails with [`OperatorError::Refused`] if several ids end in these digits.
 pub async fn full_name(operators: &[&Operator], typed: &str) -> Result<String, OperatorError> {
     let typed = without_padding(operators, typed).await?;
-    let with_slash = typed.replacen(" …", "/…", 1);
-    let (prefix, key) = split(&with_slash);
+    if let Some((kind, key)) = typed.split_once(char::is_whitespace)
+        && !is_known(operators, typed).await?
+    {
+        let name = with_full_id(operators, &format!("{kind}/{}", key.trim_start())).await?;
+        if is_known(operators, &name).await? {
+            return Ok(name);
+        }
+    }
+    with_full_id(operators, typed).await
+}
+
+async fn with_full_id(operators: &[&Operator], typed: &str) -> Result<String, OperatorError> {
+    let (prefix, key) = split(typed);
     let digits = key.trim_start_matches(['…', '.']).to_ascii_lowercase();
     let is_short =
         digits.len() == SHORT_ID_DIGITS && digits.chars().all(|digit| digit.is_ascii_hexdigit());

@@ -344,8 +344,7 @@ impl Command<'_> {
                 // A malformed message blocks no aggregate, so it is enough to delete its row.
                 (Resolution::Discard, Err(_)) => None,
                 (Resolution::Discard, Ok(event))
-                    if stored.entry.consumer == TIMEOUTS
-                        && self.required_timeouts.contains(&event.event_type) =>
+                    if stored.entry.is_timeout_of(self.required_timeouts) =>
                 {
                     Some(is_required(&event.event_type))
                 }
@@ -568,9 +567,9 @@ const DISCARD_TIMEOUT: &str = "
 /// or an event that has failed twenty times would still wait behind all the others.
 ///
 /// A lease is kept. Without it, a second instance or a discard could take an event whose call is
-/// under way.
+/// under way. A first attempt keeps its due time, by which `unhandled` notices a missing handler.
 const MAKE_PARKED_DUE: &str = "
     UPDATE parked_events
-    SET next_attempt_at = CASE WHEN {is_leased} THEN next_attempt_at ELSE now() END,
+    SET next_attempt_at = CASE WHEN {is_leased} THEN next_attempt_at WHEN reason = 'ready' THEN least(next_attempt_at, now()) ELSE now() END,
         scheduled_at = now(), attempts = 0, failures = least(failures, 1)
     WHERE (consumer = $1) IS TRUE AND event_id = ANY ($2)";

@@ -14,6 +14,9 @@ use super::unhandled::{Unhandled, explained_parked_events, unhandled};
 use crate::outbox::states::with_states;
 use crate::telemetry::gauges::{OldTransaction, oldest_transaction};
 
+/// How many blocked aggregates, gaps and types without a handler a [`Status`] lists.
+pub const MAX_LISTED: usize = 20;
+
 /// The reason in a [`ParkedCount`] for the events that [`Status::unhandled`] explains.
 pub const NO_HANDLER: &str = "no handler";
 
@@ -202,15 +205,22 @@ pub async fn status(operator: &Operator) -> Result<Status, OperatorError> {
         domain_problems: hooks::problems(db).await?,
         leases: sqlx::query_as(LEASES).fetch_all(db).await?,
         blocked: sqlx::query_as(BLOCKED)
-            .bind(MAX_BLOCKED)
+            .bind(MAX_LISTED as i64)
             .fetch_all(db)
             .await?,
         parked: sqlx::query_as(PARKED)
             .bind(NO_HANDLER)
             .fetch_all(db)
             .await?,
-        unhandled: unhandled(operator).await?,
-        gaps: sqlx::query_as(GAPS).fetch_all(db).await?,
+        unhandled: unhandled(operator)
+            .await?
+            .into_iter()
+            .take(MAX_LISTED)
+            .collect(),
+        gaps: sqlx::query_as(GAPS)
+            .bind(MAX_LISTED as i64)
+            .fetch_all(db)
+            .await?,
         overdue_timeouts: sqlx::query_as(OVERDUE_TIMEOUTS).fetch_all(db).await?,
         rebuilds: sqlx::query_as("SELECT consumer, next_sequence FROM inbox_rebuilds")
             .fetch_all(db)
@@ -225,8 +235,6 @@ pub async fn status(operator: &Operator) -> Result<Status, OperatorError> {
             }),
     })
 }
-
-const MAX_BLOCKED: i64 = 20;
 
 /// Each subquery looks at either published or unpublished events, so that it can use the partial
 /// index for that half. That is why `appended_last_minute` is the sum of two counts.
@@ -350,7 +358,7 @@ SELECT consumer, source, aggregate_type, aggregate_id,
        ), 0) + 1 AS first_missing_sequence,
        aggregate_sequence - 1 AS last_missing_sequence,
        extract(epoch FROM now() - parked_at)::float8 AS age_seconds
-FROM (SELECT * FROM inbox_gaps ORDER BY parked_at LIMIT 20) gap
+FROM (SELECT * FROM inbox_gaps ORDER BY parked_at LIMIT $1) gap
 ORDER BY parked_at";
 
 /// Returns no row if this outbox does not use CDC. The slot disappears with its reader, but the

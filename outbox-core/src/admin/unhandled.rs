@@ -20,7 +20,7 @@ pub struct Unhandled {
     pub has_other_version: bool,
 }
 
-/// Returns the twenty types whose events have waited longest for a handler.
+/// Returns each missing handler, beginning with the one whose events have waited longest.
 pub async fn unhandled(operator: &Operator) -> Result<Vec<Unhandled>, OperatorError> {
     Ok(sqlx::query_as(UNHANDLED).fetch_all(&operator.db).await?)
 }
@@ -31,7 +31,8 @@ pub async fn unhandled(operator: &Operator) -> Result<Vec<Unhandled>, OperatorEr
 /// - `explanation` is the reason for an operator, followed by the last error.
 ///
 /// The database does not know which types the code ignores. But an instance skips such an event within
-/// seconds, so a type counts only if one of its events has been due for longer.
+/// seconds, so a type counts only if one of its events has been due for longer, and an instance has run
+/// since then.
 ///
 /// Normally no handler is missing. The first `WHEN` then saves a look-up for each event behind a gap.
 macro_rules! explained_parked_events {
@@ -40,12 +41,12 @@ macro_rules! explained_parked_events {
     WITH unhandled AS MATERIALIZED (
         SELECT consumer, event_type, event_version, event_type || ' v' || event_version AS handler
         FROM (
-            SELECT consumer, event_type, event_version FROM parked_events
+            SELECT consumer, event_type, event_version, min(next_attempt_at) AS due_at FROM parked_events
             WHERE next_attempt_at < now() - interval '10 seconds' GROUP BY 1, 2, 3
         ) overdue
         LEFT JOIN inbox_event_types USING (consumer, event_type)
         WHERE is_ignored IS NOT TRUE AND (
-            SELECT bool_and(event_type || ' v' || event_version <> ALL (handlers))
+            SELECT bool_and(event_type || ' v' || event_version <> ALL (handlers)) AND max(heartbeat_at) > due_at + interval '5 seconds'
             FROM inbox_subscriptions WHERE consumer = overdue.consumer
         )
     )
@@ -86,6 +87,5 @@ FROM ",
     " parked
 WHERE unhandled_type IS NOT NULL
 GROUP BY consumer, unhandled_type, unhandled_version
-ORDER BY min(next_attempt_at)
-LIMIT 20"
+ORDER BY min(next_attempt_at)"
 );

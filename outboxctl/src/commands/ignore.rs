@@ -39,7 +39,7 @@ impl IgnoreArgs {
             format!("{event_type} in {subscription}"),
         );
         output.line(format!(
-            "The service then skips {} of this type, and all that follow.",
+            "The service then skips {} of this type, and each later one. Other events behind them take effect.",
             events(result.events)
         ));
         if result.events == 0 {

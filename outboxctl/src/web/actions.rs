@@ -75,7 +75,7 @@ pub(super) async fn log(ui: &Ui, cursor: &Cursor) -> Markup {
     html! {
         (alerts(&errors))
         @if !actions.is_empty() {
-            (table(["Time", "Operator", "Command", "Service", "Count", "Events", "Filter"], rows))
+            (table(["Time", "Operator", "Command", "Service", "Count", "Events"], rows))
         } @else if errors.is_empty() {
             p { @if before.is_some() { "There is no older action." } @else { "No operator has changed anything." } }
         }
@@ -89,7 +89,7 @@ pub(super) async fn log(ui: &Ui, cursor: &Cursor) -> Markup {
     }
 }
 
-fn row(service: &str, action: &RecordedAction) -> [Markup; 7] {
+fn row(service: &str, action: &RecordedAction) -> [Markup; 6] {
     let total = action.total.filter(|total| *total != action.count);
     [
         html! { time datetime=(action.started_at) { (time(&action.started_at)) } },
@@ -101,8 +101,7 @@ fn row(service: &str, action: &RecordedAction) -> [Markup; 7] {
             @if let Some(total) = total { " of " (total) }
             @if action.ended_at.is_none() { span.error { ", not finished" } }
         },
-        first_event(action),
-        filter(action),
+        html! { (first_event(action)) (filter(action)) },
     ]
 }
 
@@ -110,8 +109,8 @@ fn row(service: &str, action: &RecordedAction) -> [Markup; 7] {
 fn first_event(action: &RecordedAction) -> Markup {
     html! {
         @if let Some(event) = &action.first_event {
-            (escape(event.event_type.as_deref().unwrap_or("a malformed message")))
-            @if let Some(id) = event.event_id { " " (event_link(id)) }
+            @if let Some(event_type) = &event.event_type { (escape(event_type)) " " }
+            @if let Some(id) = event.event_id { (event_link(id)) } @else { "a malformed message" }
             @if let (Some(kind), Some(key)) = (&event.aggregate_type, &event.aggregate_id) { " of " (aggregate_link(kind, key)) }
             @if action.count > 1 { ", and " (action.count - 1) " more" }
         }
@@ -130,7 +129,7 @@ fn filter(action: &RecordedAction) -> Markup {
             Value::Array(ids) => match &ids[..] {
                 [] => None,
                 // The id may be that of a dead letter, which Find does not know once it is retried.
-                [_] if action.first_event.is_some() => Some(text("its id")),
+                [_] if action.first_event.is_some() => Some(text("chosen by its id")),
                 [Value::String(id)] => Some(id_link(&url("/timeline", &[("of", id)]), id)),
                 _ => Some(text("a list of ids")),
             },
@@ -139,8 +138,8 @@ fn filter(action: &RecordedAction) -> Markup {
         })
         .collect();
     html! {
-        @if lines.is_empty() { "all" }
-        @for line in &lines { div { (line) } }
+        @if lines.is_empty() { div.quiet { "all" } }
+        @for line in &lines { div.quiet { (line) } }
     }
 }
 

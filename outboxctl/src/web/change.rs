@@ -137,6 +137,7 @@ fn question(preview: &Preview) -> Markup {
         h1 { (preview.repair.verb()) " in " (escape(&preview.filter.service)) "?" }
         (selection(preview))
         p.quiet { (preview.repair.description()) }
+        @if let Some(warning) = preview.warning() { p.error { (escape(&warning)) } }
     }
 }
 

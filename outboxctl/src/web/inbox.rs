@@ -134,7 +134,7 @@ async fn list_of_service(
 }
 
 fn advice(lines: &[String]) -> Markup {
-    html! { @for line in lines { p.error { (escape(line)) } } }
+    html! { @if !lines.is_empty() { ul.advice { @for line in lines { li { (escape(line)) } } } } }
 }
 
 fn event_table(inbox_table: InboxTable, events: &[InboxEvent]) -> Markup {
@@ -202,6 +202,7 @@ async fn show_in_service(
         ..InboxFilter::default()
     };
     let [retry, discard] = repairs(inbox_table);
+    let required = admin::required_timeouts(operator).await?;
     let mut shown = Vec::new();
     for InboxMessage { event, message } in
         admin::inbox_messages(operator, inbox_table, &by_id).await?
@@ -214,7 +215,7 @@ async fn show_in_service(
             h2 { "Subscription " (text(&event.consumer)) " of " (service) }
             (advice(&missing_handlers(operator, [&event]).await?))
             @if event.unhandled_type.is_none() { (repair_button(ui, retry, &filter)) " " }
-            (repair_button(ui, discard, &filter)) " "
+            @if !event.is_timeout_of(&required) { (repair_button(ui, discard, &filter)) " " }
             @if let Some(id) = event.event_id { "Timeline " (event_link(id)) }
             (fields(&event))
             h3 { "Headers" }

@@ -6,7 +6,7 @@ use std::collections::HashSet;
 use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
-use outbox_core::admin::OperatorError;
+use outbox_core::admin::{MAX_LISTED, OperatorError};
 
 use super::components::{alerts, escape};
 use super::{LiveRequest, Ui};
@@ -79,7 +79,7 @@ fn of_one_kind(problems: &[&Problem], service: &str, length: Length) -> Markup {
     };
     html! {
         li {
-            b { (problems.len()) " " (kind) } ". These are the first " (shown) ". "
+            b { (problems.len()) @if problems.len() == MAX_LISTED { " or more" } " " (kind) } ". These are the first " (shown) ". "
             @match length {
                 Length::Overview => a href={ "/problems#problems-" (service) } { "Show more" },
                 Length::Full => { code { "outboxctl status" } " lists all." }

@@ -16,6 +16,7 @@ use super::Ui;
 use super::components::{escape, table, text};
 use super::filter::Filter;
 use super::report::{RepairReport, impact_table, inbox_report, incident_table};
+use crate::advice::cost_of_discard;
 use crate::format::{self, counted};
 
 const EVENTS_PER_SECOND: u32 = 500;
@@ -185,6 +186,16 @@ impl Preview {
             .await
     }
 
+    /// What the operator must know before confirming.
+    pub(super) fn warning(&self) -> Option<String> {
+        match &self.target {
+            Target::Inbox(selected) if selected.resolution == Resolution::Discard => {
+                cost_of_discard(&selected.events)
+            }
+            _ => None,
+        }
+    }
+
     /// The address of the list from which the operator has chosen the events.
     pub(super) fn list(&self) -> Option<String> {
         let path = match &self.target {
@@ -250,7 +261,7 @@ impl Target {
         match self {
             Self::Inbox(selected) => {
                 let result = selected.resolve(operator, dry_run, progress).await?;
-                Ok(selected.report(&result))
+                Ok(inbox_report(&result, selected.events.len()))
             }
             Self::Failed(ids, error) => {
                 let requeue = admin::requeue(operator, ids, error.as_deref(), dry_run);
@@ -272,13 +283,9 @@ impl InboxEvents {
     /// as refused must not change, even if the reason is gone by the time of the confirmation.
     async fn preview(&mut self, operator: &Operator) -> Result<RepairReport, OperatorError> {
         let result = self.resolve(operator, DryRun::Yes, |_| {}).await?;
-        let report = self.report(&result);
+        let report = inbox_report(&result, self.events.len());
         self.events = result.resolved;
         Ok(report)
-    }
-
-    fn report(&self, result: &Resolved) -> RepairReport {
-        inbox_report(result, self.resolution, self.events.len())
     }
 
     async fn resolve(

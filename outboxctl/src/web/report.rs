@@ -1,10 +1,9 @@
 //! What a preview or a finished repair shows of the events that it concerns.
 
 use maud::{Markup, html};
-use outbox_core::admin::{Impact, InboxEvent, Incident, Repaired, Resolution, Resolved};
+use outbox_core::admin::{Impact, InboxEvent, Incident, Repaired, Resolved};
 
 use super::components::{aggregate_of, escape, event_link, table, text};
-use crate::advice::cost_of_discard;
 use crate::format::{self, counted};
 
 /// How many events a summary lists.
@@ -40,15 +39,8 @@ fn changed_meanwhile(count: usize) -> Markup {
 }
 
 /// Reports on a retry or a discard of `selected` events.
-pub(super) fn inbox_report(
-    result: &Resolved,
-    resolution: Resolution,
-    selected: usize,
-) -> RepairReport {
+pub(super) fn inbox_report(result: &Resolved, selected: usize) -> RepairReport {
     let summary = html! {
-        @if resolution == Resolution::Discard {
-            @if let Some(cost) = cost_of_discard(&result.resolved) { p.error { (escape(&cost)) } }
-        }
         (changed_meanwhile(selected - result.resolved.len() - result.refused.len()))
         @for (aggregate, first, last) in result.skipped.iter().take(MAX_ROWS) {
             p.error { "The sequences " (first) " to " (last) " of " (escape(aggregate)) " never arrived and are skipped." }

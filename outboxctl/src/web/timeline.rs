@@ -51,7 +51,7 @@ async fn render(ui: Ui, subject: String) -> Result<Markup, OperatorError> {
         .collect();
     let timeline = Timeline::correlated(&operators, &ui.broker, &subject).await?;
     let has_timeouts = timeline.databases.iter().any(|it| !it.timeouts.is_empty());
-    let events: Vec<(&str, &EventRow)> = timeline
+    let mut events: Vec<(&str, &EventRow)> = timeline
         .databases
         .iter()
         .flat_map(|history| {
@@ -61,6 +61,8 @@ async fn render(ui: Ui, subject: String) -> Result<Markup, OperatorError> {
                 .map(|event| (&*history.service, event))
         })
         .collect();
+    // RFC 3339 in one time zone sorts as text.
+    events.sort_by_key(|(_, event)| &event.created_at);
     // The first event that waits holds up the others.
     let waits = &timeline.waits[..timeline.waits.len().min(MAX_EVENTS)];
     Ok(html! {

@@ -273,9 +273,11 @@ async fn the_timeline_says_ignored_and_is_found_by_an_aggregate_as_the_tables_pr
     .await;
     let ui = UiServer::start(&shop.ctl, &[]).await;
 
-    let digits = &shop.order.to_string()[28..];
-    let page = load_page(&ui, &format!("/timeline?of=thing+%E2%80%A6{digits}")).await;
-    assert!(page.contains(">ignored ThingHappened<"), "{page}");
+    let order = shop.order.to_string();
+    for key in [&format!("%E2%80%A6{}", &order[28..]), &order[28..], &order] {
+        let page = load_page(&ui, &format!("/timeline?of=thing+{key}")).await;
+        assert!(page.contains(">ignored ThingHappened<"), "{page}");
+    }
 }
 
 #[tokio::test]

@@ -136,6 +136,11 @@ async fn neither_the_cli_nor_the_web_ui_drops_a_timeout_that_the_service_require
     let require = "CREATE FUNCTION outboxctl_required_timeouts() RETURNS TABLE (event_type text)
                    LANGUAGE sql AS $$ VALUES ('Reminder') $$";
     run(&ctl.db, require).await;
+    let page = load_page(&ui, &format!("/dead-letters/{dead}")).await;
+    assert!(
+        page.contains("Retry…") && !page.contains("Discard…"),
+        "{page}"
+    );
     let refusal = "requires each Reminder";
     let page = load_page(&ui, preview).await;
     assert!(

@@ -56,10 +56,11 @@ async fn a_bulk_retry_outlives_its_page_and_is_one_row_of_the_log() {
     lock.rollback().await.unwrap();
     browser.finds("td[data-name=Count]:not(:has(.error))").await;
     let rows = "return [...document.querySelectorAll('tbody tr')]
-                    .map((row) => [2, 3, 4, 6].map((column) => row.cells[column].innerText))";
-    let expected = json!([["dead-letters retry", "things", "120", "error: down"]]);
+                    .map((row) => [...row.cells].slice(2, 5).map((cell) => cell.innerText))";
+    let expected = json!([["dead-letters retry", "things", "120"]]);
     assert_eq!(browser.run_script(rows).await, expected);
     browser.shows("of thing 0001, and 119 more").await;
+    browser.shows("error: down").await;
     await_rows(
         &outbox.db,
         "SELECT aggregate_id FROM dead_letters",
@@ -229,6 +230,7 @@ async fn failed_events_are_requeued_by_the_filter_of_their_list() {
         assert_eq!(outbox.state(aggregate, 1).await.is_failed, is_failed);
     }
     assert_eq!(ctl.actions().await[0].4["request"]["error"], "refused");
+    assert_contains(&load_page(&ui, "/actions").await, &["ThingHappened <a"]);
 }
 
 #[tokio::test]
@@ -269,7 +271,7 @@ async fn a_discard_names_each_type_and_aggregate_and_says_who_makes_the_effect()
     let dry_run = ctl.run(&["dead-letters", "discard", "--all"]).await.out;
     let dry_run = Vec::from_iter(dry_run.split_whitespace()).join(" ");
     for text in [preview.replace("%2F", "/"), dry_run] {
-        let cost = "no handler ever runs for 1 OrderCancelled, 100 OrderCreated";
+        let cost = "no handler ever runs for OrderCancelled of thing/0101, OrderCreated of thing/0001 and 99 more";
         assert_contains(&text, &[cost, "is then yours to do", "thing/0042"]);
     }
 }

@@ -40,6 +40,26 @@ async fn the_status_counts_the_events_behind_those_without_a_handler() {
 }
 
 #[tokio::test]
+async fn no_handler_counts_as_missing_until_an_instance_has_seen_the_event() {
+    let (outbox, ctl) = three_hold_up_two().await;
+    let stopped = "UPDATE inbox_subscriptions SET heartbeat_at = now() - interval '2 hours'";
+    run(&outbox.db, stopped).await;
+
+    // The code may well ignore the type.
+    let status = ctl.run(&["status"]).await.out;
+    assert!(!status.contains(ADVICE), "{status}");
+    ctl.json(&["parked", "retry", "--type", "GiftWrapped", "--yes"])
+        .await;
+
+    run(
+        &outbox.db,
+        "UPDATE inbox_subscriptions SET heartbeat_at = now()",
+    )
+    .await;
+    assert_contains(&ctl.run(&["status"]).await.out, &[ADVICE]);
+}
+
+#[tokio::test]
 async fn the_cli_gives_the_true_reason_and_refuses_a_retry() {
     let (outbox, ctl) = three_hold_up_two().await;
 
@@ -111,7 +131,7 @@ async fn a_command_for_another_service_says_which_database_it_needs() {
             (&alone, "set DATABASE_URL to that service's database"),
             (
                 &with_peer,
-                r#"It belongs to things, so repeat the command with --database-url "$PEER_DATABASE_URL""#,
+                "It belongs to things, so run the command with that service's database, which is in PEER_DATABASE_URL",
             ),
         ] {
             let output = ctl.run(&command).await;

@@ -46,13 +46,8 @@ async fn a_retried_dead_letter_takes_effect_and_its_successors_after_it() {
     let ctl = payments_ctl(&pair);
     let status = ctl.run(&["status"]).await;
     assert_eq!(status.code, 1);
-    assert!(
-        status
-            .out
-            .contains("3 dead letters in payment-service: outboxctl dead-letters list"),
-        "{}",
-        status.out
-    );
+    let problem = "3 dead letters in payment-service:\n  outboxctl dead-letters list --subscription payment-service";
+    assert!(status.out.contains(problem), "{}", status.out);
     let dead_letters = ctl.json(&["dead-letters", "list"]).await;
     let aggregates: BTreeSet<Uuid> = dead_letters
         .as_array()
