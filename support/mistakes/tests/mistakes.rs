@@ -1,7 +1,7 @@
 //! Each mistake fails where outbox-core does not.
 
 use mistakes::{Mistake, Report, compare};
-use test_support::{Nats, new_database, workspace};
+use test_support::{new_database, workspace};
 use tokio::process::Command;
 
 #[tokio::test]
@@ -19,21 +19,21 @@ async fn each_mistake_causes_an_anomaly_that_outbox_core_prevents() {
 #[tokio::test]
 #[ignore = "long drill"]
 async fn a_run_that_fails_says_so_and_leaves_the_other_results() {
-    // `delete-at-once` needs a broker of its own, which the program may not start here.
+    // Only `delete-at-once` starts a broker of its own.
     let output = Command::new(env!("CARGO_BIN_EXE_mistakes"))
         .args(["delete-at-once", "dual-write"])
         .env("E2E_SERVERS", "given")
         .env_remove("E2E_BROKER")
         .env("E2E_DATABASE_URL", new_database("mistakes").await.unwrap())
-        .env("E2E_NATS_URL", Nats::shared().await.unwrap().url())
+        .env("E2E_NATS_URL", "no://broker")
         .output()
         .await
         .unwrap();
     let table = String::from_utf8_lossy(&output.stdout);
     let table = Vec::from_iter(table.split_whitespace()).join(" ");
     for row in [
-        "delete-at-once not finished not finished",
-        "dual-write 2 lost no anomaly",
+        "dual-write not finished not finished",
+        "delete-at-once 6 lost no anomaly",
     ] {
         assert!(
             table.contains(row) && !output.status.success(),
