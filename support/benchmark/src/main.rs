@@ -37,7 +37,7 @@ struct Options {
     /// Print JSON instead of a table
     #[arg(long)]
     json: bool,
-    /// Every ratio within 15 minutes, less exact
+    /// Every ratio in about 15 minutes, less exact
     #[arg(long)]
     quick: bool,
     /// Only check that each part runs, in this build
