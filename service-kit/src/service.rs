@@ -59,11 +59,11 @@ pub struct AppState {
 }
 
 impl AppState {
-    fn new(pools: &Pools, process: &Supervisor, config: &ServiceConfig) -> Self {
+    fn new(service: &Service, pools: &Pools, process: &Supervisor, config: &ServiceConfig) -> Self {
         Self {
             db: pools.shared.clone(),
             outbox: pools
-                .outbox()
+                .outbox(service.transaction_settings)
                 .with_telemetry(process.health(), trace_link())
                 .with_connection_limit(pools.limits.writes),
             tasks: WriteTasks {
@@ -95,6 +95,7 @@ pub struct Service {
     timeouts: Vec<Factory<Handlers>>,
     repairers: Vec<AddRepairer>,
     loss_scope: LossScope,
+    transaction_settings: &'static [(&'static str, &'static str)],
     tasks: Vec<(&'static str, Task)>,
     tables: Vec<Table>,
     routes: Vec<(Access, Factory<OpenApiRouter>)>,
@@ -125,6 +126,7 @@ impl Service {
             timeouts: Vec::new(),
             repairers: Vec::new(),
             loss_scope: LossScope::default(),
+            transaction_settings: &[],
             tasks: Vec::new(),
             tables: Vec::new(),
             routes: Vec::new(),
@@ -182,6 +184,13 @@ impl Service {
     /// back yet.
     pub fn with_loss_scope(self, loss_scope: LossScope) -> Self {
         Self { loss_scope, ..self }
+    }
+
+    /// Gives these PostgreSQL settings to each transaction of [`AppState::outbox`], of a handler and of
+    /// a repairer, as [`Outbox::with_settings`] does. A second call replaces the first.
+    pub fn with_transaction_settings(mut self, settings: &'static [(&str, &str)]) -> Self {
+        self.transaction_settings = settings;
+        self
     }
 
     /// Runs a background task of your own, under the name `name`.
@@ -388,7 +397,7 @@ impl Service {
         let mut process = Supervisor::new(&config.process);
         process.announce(self.name, self.version);
         process.supervise_loop("connections", shrink_loop(pools.clone()));
-        let state = AppState::new(&pools, &process, &config);
+        let state = AppState::new(&self, &pools, &process, &config);
 
         // The servers start first, so that the health routes can say what the next steps wait for.
         let admin = serve_admin(&process, &config, &state, &broker).await?;

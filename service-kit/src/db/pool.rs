@@ -92,11 +92,11 @@ impl Pools {
         })
     }
 
-    /// The outbox on the shared pool.
-    pub fn outbox(&self) -> Outbox {
+    /// The outbox on the shared pool. Its transactions have the timeouts and the service's own `settings`.
+    pub fn outbox(&self, settings: &[(&'static str, &str)]) -> Outbox {
         let timeouts = self.settings.transaction_timeouts();
         let timeouts = timeouts.iter().map(|(name, value)| (*name, value.as_str()));
-        Outbox::new(self.shared.clone()).with_settings(timeouts)
+        Outbox::new(self.shared.clone()).with_settings(timeouts.chain(settings.iter().copied()))
     }
 }
 

@@ -19,6 +19,7 @@ use crate::support::WAIT_TIMEOUT;
 use crate::support::http::{
     Response, SharedService, connect, new_key, order_of, raw_post, send, send_raw,
 };
+use crate::support::orders::place_orders;
 
 fn id_of(order: &Value) -> &str {
     order["id"].as_str().expect("an order has an id")
@@ -414,16 +415,39 @@ async fn no_filter_of_the_list_reads_the_whole_table() {
         assert_eq!(response.status, 200);
     }
 
+    let read = rows_read(&pair, "seq_tup_read + idx_tup_fetch").await;
+    assert!((1..ORDERS).contains(&read), "{read} rows were read");
+}
+
+/// PostgreSQL keeps such a plan until the next `ANALYZE`, however large a burst makes the table.
+#[tokio::test]
+async fn statistics_of_a_small_table_let_no_order_read_the_whole_table() {
+    let pair = Pair::start().await;
+    place_orders(&pair, 1).await;
+    run(&pair.orders_db, "ANALYZE orders").await;
+
+    place_orders(&pair, 49).await;
+    // A request for an order would itself read the table.
+    let paid = "SELECT count(*) FROM outbox_events WHERE event_type = 'OrderPaid'";
+    await_count(&pair.orders_db, paid, 50).await;
+
+    // So does a client's retry, but one scan for each order would read 1 + 2 + … + 50 rows.
+    let read = rows_read(&pair, "seq_tup_read").await;
+    assert!(read < 1_000, "{read} rows were read");
+}
+
+/// Stops order-service, and returns these `counters` of `pg_stat_user_tables` for `orders`.
+async fn rows_read(pair: &Pair, counters: &str) -> i64 {
     // A connection reports its statistics at the latest when it ends.
-    service.terminate(WAIT_TIMEOUT).await.unwrap();
+    pair.orders[0].terminate(WAIT_TIMEOUT).await.unwrap();
     let connections = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'order-service'";
     await_count(&pair.orders_db, connections, 0).await;
-    let read = "SELECT (seq_tup_read + idx_tup_fetch)::bigint FROM pg_stat_user_tables WHERE relname = 'orders'";
-    let read: i64 = sqlx::query_scalar(read)
+    let read =
+        format!("SELECT ({counters})::bigint FROM pg_stat_user_tables WHERE relname = 'orders'");
+    sqlx::query_scalar(sqlx::AssertSqlSafe(read))
         .fetch_one(&pair.orders_db)
         .await
-        .unwrap();
-    assert!((1..ORDERS).contains(&read), "{read} rows were read");
+        .unwrap()
 }
 
 #[tokio::test]
