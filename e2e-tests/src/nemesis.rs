@@ -57,8 +57,8 @@ pub async fn run_nemesis(seed: u64, length: Duration) -> anyhow::Result<Report> 
 
     let (placed, ended) = tokio::select! {
         both = async { tokio::join!(stack.place(&clients, &schedule, started_at), stack.inject_faults(&clients, &schedule, started_at)) } => both,
-        never = stack.report_progress(&clients, length, started_at) => match never {},
-        never = stack.audit_all_the_time() => match never {},
+        never = stack.report_progress(&clients, length, started_at) => never,
+        never = stack.audit_all_the_time() => never,
     };
     let ended = ended?;
     stack.log_event("all faults have ended");
@@ -187,7 +187,7 @@ impl Stack {
     }
 
     /// The scheduled audit may fail while a server is down, but must take no delay for a loss.
-    async fn audit_all_the_time(&self) -> std::convert::Infallible {
+    async fn audit_all_the_time(&self) -> ! {
         loop {
             sleep(AUDIT_INTERVAL).await;
             let verdict = self.auditor().run_scheduled().await;
@@ -200,12 +200,7 @@ impl Stack {
         }
     }
 
-    async fn report_progress(
-        &self,
-        clients: &Clients,
-        length: Duration,
-        started_at: Instant,
-    ) -> std::convert::Infallible {
+    async fn report_progress(&self, clients: &Clients, length: Duration, started_at: Instant) -> ! {
         loop {
             sleep(PROGRESS_INTERVAL).await;
             let faults: usize = self.progress().faults.values().sum();

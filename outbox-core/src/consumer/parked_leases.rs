@@ -10,7 +10,6 @@
 //! - An event whose lease was not renewed in time starts no call: see [`is_overdue`].
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -55,7 +54,7 @@ impl ParkedLeases {
     }
 
     /// Renews the leases until this future is dropped.
-    pub async fn keep(&self, db: &PgPool, consumer: &str) -> Infallible {
+    pub async fn keep(&self, db: &PgPool, consumer: &str) -> ! {
         let period = (self.duration / RENEWALS_PER_LEASE).max(Duration::from_millis(1));
         // After a slow or failed renewal the next one starts at once, because little time is left.
         let mut ticks = interval(period);

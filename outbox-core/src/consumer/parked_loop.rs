@@ -15,7 +15,6 @@
 //! 3. From a queue of retries, the poll claims no more than the handler's retry budget allows.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -107,7 +106,7 @@ impl ParkedLoop {
         };
         tokio::select! {
             () = work => {}
-            never = keep_leases => match never {},
+            never = keep_leases => never,
         }
     }
 
@@ -132,13 +131,13 @@ impl ParkedLoop {
         };
         tokio::select! {
             processed = work => processed,
-            never = keep_leases => match never {},
+            never = keep_leases => never,
         }
     }
 
     /// Returns the future that renews the leases. The future runs concurrently with the polls, so
     /// that a slow poll cannot make a renewal late.
-    fn keep_leases(&self) -> impl Future<Output = Infallible> + use<> {
+    fn keep_leases(&self) -> impl Future<Output = !> + use<> {
         let processor = Arc::clone(&self.processor);
         let leases = Arc::clone(&self.leases);
         async move { leases.keep(processor.db(), processor.consumer()).await }

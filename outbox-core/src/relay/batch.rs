@@ -11,7 +11,6 @@
 //! - The lease expires, and the event is **taken over** by another relay.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
@@ -81,7 +80,7 @@ impl Batch<'_> {
     pub async fn run(self, shutdown: &CancellationToken) -> sqlx::Result<BatchReport> {
         let mut report = tokio::select! {
             report = self.publish(shutdown) => report?,
-            never = self.keep_lease() => match never {},
+            never = self.keep_lease() => never,
         };
         report.taken_over = report.claimed
             - report.published
@@ -101,7 +100,7 @@ impl Batch<'_> {
     /// A publish may start only while the lease has at least `publish_timeout` left, so the renewal
     /// is sent halfway to that point. With a lease of 8 s and a timeout of 5 s, a publish may start
     /// during the first 3 s, and the lease is renewed after 1.5 s.
-    async fn keep_lease(&self) -> Infallible {
+    async fn keep_lease(&self) -> ! {
         let ids = column(&self.claim.events, |claimed| claimed.event.id);
         let duration = self.lease.duration;
         let publish_timeout = self.config.publish_timeout;
@@ -115,7 +114,7 @@ impl Batch<'_> {
             match with_db_timeout(renew).await {
                 // Another relay has taken the events over, so there is nothing to renew. `publish`
                 // starts no further event once the lease has too little time left.
-                Ok(0) => return std::future::pending().await,
+                Ok(0) => std::future::pending().await,
                 Ok(_) => self.lease.renewed(sent_at),
                 Err(error) => tracing::debug!(
                     error = error_chain(&error),

@@ -1,6 +1,5 @@
 //! Live updates: each URL serves a page, or its changes as server-sent events.
 
-use std::convert::Infallible;
 use std::error::Error;
 use std::time::{Duration, Instant};
 
@@ -34,9 +33,9 @@ pub struct LiveRequest {
 }
 
 impl<S: Sync> FromRequestParts<S> for LiveRequest {
-    type Rejection = Infallible;
+    type Rejection = !;
 
-    async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, Infallible> {
+    async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, !> {
         let wants_changes = parts
             .headers
             .get(ACCEPT)
@@ -73,7 +72,7 @@ impl LiveRequest {
 fn changes<R, E>(
     ui: Ui,
     render: impl Fn(Ui) -> R + Send + Sync + 'static,
-) -> impl Stream<Item = Result<Event, Infallible>> + Send
+) -> impl Stream<Item = Result<Event, !>> + Send
 where
     R: Future<Output = Result<Markup, E>> + Send + 'static,
     E: Into<Box<dyn Error + Send + Sync>> + 'static,

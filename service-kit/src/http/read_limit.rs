@@ -1,6 +1,5 @@
 //! Limits the requests that read, so that slow reads leave connections to writes and handlers.
 
-use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
@@ -87,9 +86,9 @@ pub async fn limit_reads(
 pub struct NoDatabase;
 
 impl<S: Send + Sync> FromRequestParts<S> for NoDatabase {
-    type Rejection = Infallible;
+    type Rejection = !;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, !> {
         if let Some(Permits(permits)) = parts.extensions.get()
             && let Some(permits) = permits.upgrade()
         {

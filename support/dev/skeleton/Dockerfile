@@ -1,6 +1,6 @@
 # One image holds all programs; each container names the one that it runs.
 
-FROM rust:1.95-slim-bookworm AS build
+FROM rust:1.100-slim-bookworm AS build
 WORKDIR /src
 # A profile of Cargo.toml. docker-compose.yml chooses `compose`, which is not optimised and compiles much faster.
 ARG PROFILE=release

@@ -18,17 +18,12 @@ use crate::reaper::Folder;
 /// The folder of the running build's programs, such as `target/debug`.
 pub fn build_folder() -> anyhow::Result<PathBuf> {
     let executable = std::env::current_exe()?;
+    // Cargo keeps a test program several levels further down, and does not promise how many.
     let folder = executable
-        .parent()
-        .context("the executable lies in no folder")?;
-    let is_nested = ["deps", "programs", "crash-points"]
-        .iter()
-        .any(|name| folder.ends_with(name));
-    Ok(if is_nested {
-        folder.join("..").canonicalize()?
-    } else {
-        folder.to_owned()
-    })
+        .ancestors()
+        .find(|folder| folder.join(".cargo-lock").exists())
+        .context("this program does not run from cargo's target folder")?;
+    Ok(folder.to_owned())
 }
 
 /// The build's `target` folder.

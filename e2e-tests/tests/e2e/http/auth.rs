@@ -14,7 +14,7 @@ use crate::support::http::{order_of, send};
 #[ignore = "needs Node.js"]
 async fn customers_reach_only_their_own_data_through_key_rotation_and_an_issuer_outage() {
     let url = format!("http://127.0.0.1:{}", free_port());
-    let mut issuer = node_with("oauth2-mock-server@7.2.1")
+    let mut issuer = node_with("oauth2-mock-server@9.4.0")
         .await
         .unwrap()
         .args(["tests/e2e/issuer.js", &url])
@@ -151,7 +151,7 @@ async fn customers_reach_only_their_own_data_through_key_rotation_and_an_issuer_
 async fn an_issuer_may_have_an_inner_and_an_outer_address() {
     let inner = format!("http://127.0.0.1:{}", free_port());
     let outer = "https://login.shop.invalid/realms/shop";
-    let mut node = node_with("oauth2-mock-server@7.2.1").await.unwrap();
+    let mut node = node_with("oauth2-mock-server@9.4.0").await.unwrap();
     let _issuer = node
         .args(["tests/e2e/issuer.js", &inner, outer])
         .spawn()

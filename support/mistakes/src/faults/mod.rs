@@ -104,10 +104,7 @@ async fn with_relay_and_billing<T>(shop: &Shop, parts: &Parts, work: impl Future
 }
 
 /// Starts a process again whenever it ends, as an orchestrator does.
-async fn supervise<T, F: Future<Output = Result<()>>>(
-    process: &Process,
-    part: impl Fn() -> F,
-) -> T {
+async fn supervise<F: Future<Output = Result<()>>>(process: &Process, part: impl Fn() -> F) -> ! {
     loop {
         if let Err(error) = process.run(part()).await {
             tracing::debug!(%error, "a process of the shop ended");
