@@ -208,10 +208,10 @@ impl ChargeHandler {
         if !intent.may_have_earlier_call {
             return Ok(Report::NoCharge(reason));
         }
-        match gateway.look_up(&intent.query()).await {
+        match self.look_up(gateway, intent).await {
             Ok(Some(charge)) => Ok(Report::Charge(charge)),
             Ok(None) => Ok(Report::NoChargeYet(reason)),
-            Err(error) if intent.may_be_paid() => Err(error.retry()),
+            Err(error) if intent.may_be_paid() => Err(error),
             Err(error) => Ok(Report::Expired(error.to_string())),
         }
     }

@@ -286,7 +286,8 @@ impl ChargeIntents {
     /// more request.
     ///
     /// The intent stays if another attempt has used it, if it has a prepared charge, or if it is
-    /// written off, because the gateway may then have a charge for the order.
+    /// written off, because the gateway may then have a charge for the order. A call that a restored
+    /// backup has lost needs no intent, because each attempt for such an event begins with a look-up.
     pub async fn withdraw(&self, intent: &Intent) -> sqlx::Result<()> {
         sqlx::query!(
             "DELETE FROM charge_intents WHERE payment_id = $1 AND NOT is_repeat AND charge_id IS NULL AND abandoned_at IS NULL",

@@ -12,7 +12,7 @@
 //! So an instance calls its gateway only while the table `accepted_gateways` has the fingerprint of
 //! its URL and API key. New settings get into that table in one of three ways:
 //!
-//! - No real money can have moved yet, as when a shop leaves the sandbox.
+//! - No real money can have moved yet, and no move was confirmed, as when a new shop leaves the sandbox.
 //! - The gateway knows a charge of this database, so only the key or the address is new.
 //! - An operator confirms a move, with the command in the module `confirm_move`.
 

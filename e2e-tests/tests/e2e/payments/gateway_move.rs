@@ -30,6 +30,9 @@ const PENDING: i64 = 502;
 /// Leaves the database as a release that does not record its gateway would.
 const FORGET_GATEWAY: &str = "DELETE FROM accepted_gateways";
 
+/// As after a restart of the database, each attempt for an earlier order then begins with a look-up.
+const RESTART_DATABASE: &str = "UPDATE inbox_epochs SET first_seen_at = now()";
+
 async fn start(pair: &Pair, gateway: &[(&str, &str)]) -> Service {
     let common = [
         ("DATABASE_URL", &*pair.payments_url),
@@ -193,13 +196,8 @@ async fn the_orders_of_a_mistyped_first_key_are_paid_once_the_key_is_corrected()
     let pair = Pair::start().await;
     paid(&pair).await;
     stop(&pair.payments[0]).await;
-    // As after a restart of the database, this order's attempts begin with a look-up.
     let mut orders = vec![pair.place(100, "EUR").await.id];
-    run(
-        &pair.payments_db,
-        "UPDATE inbox_epochs SET first_seen_at = now()",
-    )
-    .await;
+    run(&pair.payments_db, RESTART_DATABASE).await;
     let mistyped = start(&pair, &with_key("rihgt")).await;
     for _ in 0..4 {
         orders.push(pair.place(100, "EUR").await.id);
@@ -215,6 +213,27 @@ async fn the_orders_of_a_mistyped_first_key_are_paid_once_the_key_is_corrected()
         pair.await_status(order, "paid").await;
     }
     assert_eq!(gateway.charges().len(), 5);
+}
+
+#[tokio::test]
+async fn a_first_key_that_is_corrected_after_the_deadline_needs_no_operator() {
+    let gateway = MockGateway::start(|_| Reply::Done)
+        .await
+        .with_api_key("right");
+    let with_key = |key| [(URL, gateway.url()), ("GATEWAY_API_KEY", key)];
+    let pair = Pair::start().await;
+    paid(&pair).await;
+    stop(&pair.payments[0]).await;
+    let overdue = pair.place(100, "EUR").await.id;
+    run(&pair.payments_db, RESTART_DATABASE).await;
+    let mistyped = [&with_key("rihgt")[..], &[("PAYMENT_DEADLINE", "1ms")]].concat();
+    let mistyped = start(&pair, &mistyped).await;
+    await_waiting(&pair, overdue, "401").await;
+    stop(&mistyped).await;
+
+    let _corrected = start(&pair, &with_key("right")).await;
+
+    paid(&pair).await;
 }
 
 #[tokio::test]
