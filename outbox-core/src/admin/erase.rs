@@ -31,7 +31,7 @@ use super::hooks::required_timeouts;
 use super::operator::{DryRun, Operator, TimeBound};
 use super::stream_messages::scan_headers;
 use super::stream_status::stream_status;
-use crate::db::Timestamp;
+use crate::db::{Timestamp, interval};
 use crate::event::{AggregateId, Envelope, StreamSpec};
 use crate::nats::broker::{Broker, BrokerError};
 use crate::nats::stream::max_age;
@@ -134,6 +134,7 @@ pub async fn erase(
             .map_err(|error| service.context(error))?;
     }
     let erased_at = producer.at(TimeBound::Ago(Duration::ZERO)).await?;
+    let max_age = max_age(&stream);
     let copies = Copies {
         in_outbox: target
             .query(PUBLISHED)
@@ -141,10 +142,11 @@ pub async fn erase(
             .fetch_all(&producer.db)
             .await?,
         in_stream: messages.iter().map(|(.., id)| *id).collect(),
-        expired_before: max_age(&stream)
-            .try_into()
-            .ok()
-            .and_then(|age| erased_at.checked_sub(age)),
+        expired_before: sqlx::query_scalar::<_, Option<Timestamp>>(EXPIRED_BEFORE)
+            .bind((max_age != Duration::MAX).then(|| interval(max_age)))
+            .fetch_one(&producer.db)
+            .await?
+            .map(|time| time.0),
     };
     ensure_received(services, broker, &spec, aggregate, &copies, &unchecked).await?;
 
@@ -443,6 +445,9 @@ FROM outbox_events event
 JOIN outbox_deliveries USING (event_id)
 WHERE event.aggregate_type = $2 AND event.aggregate_id = $3 AND event.aggregate_sequence <= $4 AND published_at IS NOT NULL
 ORDER BY event.aggregate_sequence";
+
+/// $1 is the stream's `max_age`, or NULL. The stored time counts too, because that age may have been raised.
+const EXPIRED_BEFORE: &str = "SELECT nullif(greatest(now() - $1::interval, expired_before), '-infinity') FROM outbox_retention_watermark";
 
 const DELETE_EVENTS: &str = "
 WITH events AS (

@@ -310,6 +310,25 @@ async fn events_that_wait_anywhere_are_counted() {
 }
 
 #[tokio::test]
+async fn erase_does_not_miss_a_message_that_expired_before_the_streams_age_was_raised() {
+    let fixture = Fixture::new().await;
+    let key = Uuid::now_v7();
+    fixture.outbox.append(key, 1).await;
+    fixture.publish(0).await;
+    fixture.consume().await;
+    fixture.expire().await;
+    let as_the_reconciler_does = "UPDATE outbox_retention_watermark SET expired_before = now()";
+    run(&fixture.outbox.db, as_the_reconciler_does).await;
+    let raised = &fixture.stream.cached_info().config;
+    let broker = &fixture.outbox.jetstream;
+    broker.update_stream(raised).await.unwrap();
+
+    let producer = Ctl::of(&fixture.outbox).await;
+    let erase = ["erase", "thing", &key.to_string(), "--yes"];
+    assert_eq!(producer.json(&erase).await["result"]["outbox_events"], 1);
+}
+
+#[tokio::test]
 async fn erase_refuses_until_an_event_that_the_stream_has_lost_is_in_the_inbox() {
     futures::future::join_all([true, false].map(async |is_ordered| {
         let mut fixture = Fixture::new().await;
