@@ -415,17 +415,26 @@ async fn a_cancelled_pending_order_ends_without_a_charge(browser: &Browser) {
 }
 
 async fn a_redelivery_shows_its_duplicates(browser: &Browser) {
-    browser.click("Deliver everything again").await;
     let counts =
         "return [...document.querySelectorAll('#deliver-again p b')].map((b) => +b.textContent)";
-    eventually(WAIT_TIMEOUT, "each message is a duplicate", async || {
-        let counts = browser.run_script(counts).await;
-        match (counts[0].as_u64(), counts[1].as_u64()) {
-            (Some(sent @ 1..), Some(duplicates)) if duplicates >= sent => Ok(()),
-            _ => Err(counts),
-        }
-    })
-    .await;
+    // Both numbers count all clicks.
+    let mut minimum = 1;
+    for _ in 0..2 {
+        // Selected text pauses the updates, until a button is clicked.
+        let select = "getSelection().selectAllChildren(document.querySelector('#deliver-again'))";
+        browser.run_script(select).await;
+        browser.click("Deliver everything again").await;
+        minimum = eventually(WAIT_TIMEOUT, "each message is a duplicate", async || {
+            let counts = browser.run_script(counts).await;
+            match (counts[0].as_u64(), counts[1].as_u64()) {
+                (Some(sent), Some(duplicates)) if (minimum..=duplicates).contains(&sent) => {
+                    Ok(2 * sent)
+                }
+                _ => Err(counts),
+            }
+        })
+        .await;
+    }
 }
 
 async fn a_poison_message_is_one_dead_letter(browser: &Browser, dev: &Running) {
