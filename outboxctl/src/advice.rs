@@ -37,8 +37,13 @@ pub fn missing_handler(unhandled: &Unhandled) -> String {
     if unhandled.has_other_version {
         return format!("{waiting}: deploy a handler for that version");
     }
+    let cure = if unhandled.is_subject_filter() {
+        "deploy a release with this subject filter, or retire the filter"
+    } else {
+        "deploy a handler, or skip the type for good"
+    };
     format!(
-        "{waiting}: deploy a handler, or skip the type for good: outboxctl ignore {} --subscription {}",
+        "{waiting}: {cure}: outboxctl ignore {} --subscription {}",
         shell_word(event_type),
         shell_word(consumer)
     )
@@ -67,7 +72,7 @@ pub fn cost_of_discard(discarded: &[InboxEvent]) -> Option<String> {
     );
     (!types.is_empty()).then(|| {
         format!(
-            "After a discard, no handler ever runs for {}. Whatever the handler would have done, such as a refund, is then yours to do.",
+            "After a discard, no handler ever runs for {}. Whatever the handler would have done, such as a refund, is then yours to do, unless it has been done already.",
             types.join(", ")
         )
     })

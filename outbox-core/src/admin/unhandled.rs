@@ -6,6 +6,7 @@ use sqlx::FromRow;
 
 use super::error::OperatorError;
 use super::operator::Operator;
+use crate::consumer::other_filters::filter_of;
 
 /// A type and version of event for which no running release has a handler.
 #[derive(Debug, Clone, Serialize, FromRow)]
@@ -18,6 +19,13 @@ pub struct Unhandled {
     pub events: i64,
     /// A running release handles another version of the type.
     pub has_other_version: bool,
+}
+
+impl Unhandled {
+    /// Returns true if `event_type` stands for the subject filter of another release, as `subject crm.>` does.
+    pub fn is_subject_filter(&self) -> bool {
+        filter_of(&self.event_type).is_some()
+    }
 }
 
 /// Returns each missing handler, beginning with the one whose events have waited longest.

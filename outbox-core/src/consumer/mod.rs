@@ -57,7 +57,7 @@ pub(crate) mod inbox;
 pub(crate) mod limits;
 pub(crate) mod new_name;
 mod ordering;
-mod other_filters;
+pub(crate) mod other_filters;
 mod parked_leases;
 mod parked_loop;
 pub(crate) mod parked_store;

@@ -80,7 +80,10 @@ impl UnhandledReport {
 fn advice(consumer: &str, handlers: &Handlers, queue: &Queue) -> &'static str {
     if other_filters::filter_of(&queue.event_type).is_some() {
         "deploy a release with this subject filter, or retire the filter with `outboxctl ignore`"
-    } else if handlers.has_type(&queue.event_type) || consumer == TIMEOUTS {
+    } else if consumer == TIMEOUTS {
+        // outboxctl refuses to discard a timeout that the service requires.
+        "deploy a handler for this type and version"
+    } else if handlers.has_type(&queue.event_type) {
         "deploy a handler for this type and version, or run `outboxctl parked discard`"
     } else if queue.known.is_ignored.is_some() {
         "deploy their handler again, or retire it with `outboxctl ignore`"

@@ -73,15 +73,18 @@ fn own_problems(service: &ServiceStatus, length: Length) -> Markup {
 }
 
 fn of_one_kind(problems: &[&Problem], service: &str, length: Length) -> Markup {
-    let shown = length as usize;
-    let Some(kind) = problems[0].kind.filter(|_| problems.len() > shown) else {
+    let shown = problems.len().min(length as usize);
+    let may_be_more = problems.len() == MAX_LISTED;
+    let is_cut = problems.len() > shown || may_be_more;
+    let Some(kind) = problems[0].kind.filter(|_| is_cut) else {
         return items(problems);
     };
     html! {
         li {
-            b { (problems.len()) @if problems.len() == MAX_LISTED { " or more" } " " (kind) } ". These are the first " (shown) ". "
+            b { (problems.len()) @if may_be_more { " or more" } " " (kind) } ". These are the first " (shown) ". "
             @match length {
                 Length::Overview => a href={ "/problems#problems-" (service) } { "Show more" },
+                Length::Full if may_be_more => {}
                 Length::Full => { code { "outboxctl status" } " lists all." }
             }
             ul { (items(&problems[..shown])) }

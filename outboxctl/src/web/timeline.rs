@@ -101,7 +101,7 @@ fn last<T>(items: &[T], count: usize) -> &[T] {
 fn excerpt_note(which: &str, shown: usize, total: usize) -> Markup {
     html! {
         @if total > shown {
-            p.quiet { "These are the " (which) " " (shown) " of " (total) ". " code { "outboxctl show" } " lists all." }
+            p.quiet { "These are the " (which) " " (shown) " of " (total) ". " code { "outboxctl show" } " lists all of one aggregate." }
         }
     }
 }

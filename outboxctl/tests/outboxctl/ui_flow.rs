@@ -11,7 +11,7 @@ use time::OffsetDateTime;
 use uuid::Uuid;
 
 use crate::support::{assert_contains, load_page};
-use crate::ui_support::{insert_dead_letters, ledger};
+use crate::ui_support::{insert_dead_letters, insert_parked, ledger};
 
 #[tokio::test]
 async fn a_problem_that_two_services_see_is_listed_once() {
@@ -69,6 +69,20 @@ async fn a_service_without_a_stream_shows_its_outbox_only_if_events_wait_there()
     let page = load_page(&UiServer::start(&ctl, &[]).await, "/flow").await;
     assert!(page.contains("<h3>Outbox</h3>"), "{page}");
     assert!(page.contains("Leases in"), "{page}");
+}
+
+#[tokio::test]
+async fn the_page_of_problems_says_that_the_status_has_cut_a_list() {
+    let (outbox, ctl) = ledger().await;
+    for key in 0..25 {
+        insert_parked(&outbox.db, &key.to_string(), 1, 1).await;
+    }
+    let unhandled = "UPDATE parked_events
+        SET event_type = 'Type' || aggregate_id, reason = 'ready', next_attempt_at = now() - interval '1 hour'";
+    run(&outbox.db, unhandled).await;
+
+    let page = load_page(&UiServer::start(&ctl, &[]).await, "/problems").await;
+    assert_contains(&page, &["20 or more types without a handler"]);
 }
 
 #[tokio::test]

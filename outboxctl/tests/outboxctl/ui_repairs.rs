@@ -272,7 +272,7 @@ async fn a_discard_names_each_type_and_aggregate_and_says_who_makes_the_effect()
     let dry_run = Vec::from_iter(dry_run.split_whitespace()).join(" ");
     for text in [preview.replace("%2F", "/"), dry_run] {
         let cost = "no handler ever runs for OrderCancelled of thing/0101, OrderCreated of thing/0001 and 99 more";
-        assert_contains(&text, &[cost, "is then yours to do", "thing/0042"]);
+        assert_contains(&text, &[cost, "is then yours to do, unless", "thing/0042"]);
     }
 }
 

@@ -40,6 +40,16 @@ async fn the_status_counts_the_events_behind_those_without_a_handler() {
 }
 
 #[tokio::test]
+async fn messages_of_another_releases_filter_ask_for_that_filter_and_not_for_a_handler() {
+    let (outbox, ctl) = three_hold_up_two().await;
+    let wider = "UPDATE parked_events SET event_type = 'subject crm.>' WHERE reason = 'ready'";
+    run(&outbox.db, wider).await;
+
+    let advice = "deploy a release with this subject filter, or retire the filter: outboxctl ignore 'subject crm.>'";
+    assert_contains(&ctl.run(&["status"]).await.out, &[advice]);
+}
+
+#[tokio::test]
 async fn no_handler_counts_as_missing_until_an_instance_has_seen_the_event() {
     let (outbox, ctl) = three_hold_up_two().await;
     let stopped = "UPDATE inbox_subscriptions SET heartbeat_at = now() - interval '2 hours'";
