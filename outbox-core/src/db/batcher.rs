@@ -160,6 +160,8 @@ fn send_replies<R, E>(mut replies: Vec<Reply<R, E>>, results: Result<Vec<R>, E>)
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use futures::future::join_all;
 
     use super::*;
@@ -196,14 +198,11 @@ mod tests {
     async fn each_item_of_a_failed_batch_gets_the_error() {
         let batcher = Batcher::<(), (), _>::spawn(async |_| Err(sqlx::Error::PoolTimedOut));
         let alone = batcher.submit(()).await.unwrap_err();
-        assert!(matches!(
-            alone,
-            BatchError::Alone(sqlx::Error::PoolTimedOut)
-        ));
+        assert_matches!(alone, BatchError::Alone(sqlx::Error::PoolTimedOut));
 
         for result in join_all([batcher.submit(()), batcher.submit(())]).await {
             let shared = result.unwrap_err();
-            assert!(matches!(shared, BatchError::Shared(_)));
+            assert_matches!(shared, BatchError::Shared(_));
             assert_eq!(DbErrorClass::of(&shared), Some(DbErrorClass::Unavailable));
         }
     }
@@ -211,7 +210,7 @@ mod tests {
     #[tokio::test]
     async fn too_few_results_are_an_error_and_later_batches_still_run() {
         let batcher = Batcher::<usize, (), ()>::spawn(async |counts| Ok(vec![(); counts[0]]));
-        assert!(matches!(batcher.submit(0).await, Err(BatchError::Panicked)));
+        assert_matches!(batcher.submit(0).await, Err(BatchError::Panicked));
         assert!(batcher.submit(1).await.is_ok());
     }
 
@@ -239,6 +238,6 @@ mod tests {
             assert!(timeout(SLOW_BATCH, batcher.submit(true)).await.is_err());
         }
         let later = timeout(Duration::from_secs(30), batcher.submit(false)).await;
-        assert!(matches!(later, Ok(Ok(false))));
+        assert_matches!(later, Ok(Ok(false)));
     }
 }

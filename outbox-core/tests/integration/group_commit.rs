@@ -2,6 +2,7 @@
 //!
 //! Each test has one thread, so the requests that it submits together always form one group.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -126,10 +127,7 @@ async fn a_refused_request_fails_alone_and_with_its_own_error() {
     let things = Things::new(&db);
 
     let own = things.submit_all(&["a", "refused", "b"]).await;
-    assert!(
-        matches!(own[..], [Ok(_), Err(ThingError::OutOfStock), Ok(_)]),
-        "{own:?}"
-    );
+    assert_matches!(own[..], [Ok(_), Err(ThingError::OutOfStock), Ok(_)]);
     for names in [["c", "invalid"], ["d", "deferred"]] {
         let results = things.submit_all(&names).await;
         let is_right = matches!(

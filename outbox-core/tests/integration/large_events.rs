@@ -1,5 +1,6 @@
 //! A payload may have 8 MiB. A larger one is refused, and one that is stored already is never read.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use outbox_core::internal::WalReader;
@@ -55,7 +56,7 @@ async fn rust_and_sql_refuse_a_payload_at_the_same_byte() {
         tx.append_next("rust", &far_too_large).await.map(drop),
         timeouts::schedule(&mut tx, "rust", Duration::ZERO, &far_too_large).await,
     ] {
-        assert!(matches!(refusal, Err(Error::TooLarge)), "{refusal:?}");
+        assert_matches!(refusal, Err(Error::TooLarge));
     }
     tx.append_next("rust", &fits).await.unwrap();
     tx.commit().await.unwrap();

@@ -1,5 +1,6 @@
 //! An application's migrations, on a database that is in use.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use futures::future::try_join_all;
@@ -198,7 +199,7 @@ async fn if_not_exists_does_not_accept_an_invalid_index() {
 
         let error = run_migrations(&db, &migrator(sql)).await.unwrap_err();
 
-        assert!(matches!(error, SetupError::Unsupported(_)), "{error:?}");
+        assert_matches!(error, SetupError::Unsupported(_));
         let advice = "DROP INDEX CONCURRENTLY orders_id";
         assert!(error.to_string().contains(advice), "{error}");
         await_rows(&db, "SELECT version FROM _sqlx_migrations", &[]).await;
@@ -270,7 +271,7 @@ async fn a_migration_without_a_transaction_is_not_repeated_after_a_deadlock() {
 
     let error = run_migrations(&db, &migrator).await.unwrap_err();
 
-    assert!(matches!(error, SetupError::Unsupported(_)), "{error:?}");
+    assert_matches!(error, SetupError::Unsupported(_));
     assert!(error.to_string().contains("deadlock_detected"), "{error}");
     await_rows(&db, "SELECT last_value FROM runs", &["1"]).await;
     await_rows(&db, "SELECT version FROM _sqlx_migrations", &[]).await;
@@ -294,8 +295,5 @@ async fn a_migration_without_a_transaction_that_runs_out_of_time_fails_for_good(
         tokio::time::resume();
     });
 
-    assert!(
-        matches!(result, Err(SetupError::Unsupported(_))),
-        "{result:?}"
-    );
+    assert_matches!(result, Err(SetupError::Unsupported(_)));
 }

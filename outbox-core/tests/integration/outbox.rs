@@ -1,5 +1,6 @@
 //! The outbox: what is committed with a change, and what is not.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use outbox_core::{
@@ -92,10 +93,7 @@ async fn outbox_append_keeps_its_signature() {
     // Other tests show that a closed write barrier gives this refusal, so its code is this one.
     let raise = sqlx::query("DO $$ BEGIN RAISE SQLSTATE 'OB001'; END $$");
     let error = Error::from(raise.execute(&outbox.db).await.unwrap_err());
-    assert!(
-        matches!(error, Error::Refused(WriteRefusal::NotReconciled)),
-        "{error:?}"
-    );
+    assert_matches!(error, Error::Refused(WriteRefusal::NotReconciled));
 }
 
 #[tokio::test]
@@ -292,10 +290,10 @@ async fn invalid_keys_and_types_are_refused_at_append() {
             .into_owned()
     };
     for text in ["", "a\nb", "\x7f", &"x".repeat(256)] {
-        assert!(matches!(
+        assert_matches!(
             tx.append(text, 1, &ThingHappened(json!({}))),
             Err(Error::InvalidAggregate)
-        ));
+        );
         for (kind, key, event_type) in [
             (text, "1", "Done"),
             ("thing", text, "Done"),
@@ -373,13 +371,10 @@ async fn an_error_says_whether_a_retry_can_help() {
         .connect_lazy_with((*fixture.db.connect_options()).clone());
     let full = Outbox::new(pool).with_connection_limit(0);
     let busy = full.begin(&context()).await.unwrap_err();
-    assert!(
-        matches!(busy, Error::Refused(WriteRefusal::Busy)),
-        "{busy:?}"
-    );
+    assert_matches!(busy, Error::Refused(WriteRefusal::Busy));
     assert!(busy.is_transient());
     let in_handler = HandlerError::from(ApplicationError(busy));
-    assert!(matches!(in_handler, HandlerError::Unavailable(_)));
+    assert_matches!(in_handler, HandlerError::Unavailable(_));
 
     let outbox = Outbox::new(fixture.db.clone());
     let append_first_event = async || {
@@ -417,7 +412,7 @@ async fn a_dry_run_fails_where_the_commit_would_and_stores_nothing() {
     let no_parent = format!("{:?}", dry_run(2, 1).await);
     assert!(no_parent.contains("things_parent_fkey"), "{no_parent}");
     let not_new = dry_run(1, 2).await;
-    assert!(matches!(not_new, Err(Error::NotNew)), "{not_new:?}");
+    assert_matches!(not_new, Err(Error::NotNew));
     assert_eq!(fixture.count("true").await, 0);
 }
 

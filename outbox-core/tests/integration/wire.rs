@@ -1,5 +1,6 @@
 //! The wire form of events, seen from outside the crate.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use outbox_core::nats::WireError;
@@ -64,9 +65,8 @@ fn a_type_that_cannot_be_part_of_a_subject_is_refused() {
     for event_type in ["", "a b", "*", ">", "naïve", "a\0"] {
         let mut event = envelope();
         event.event_type = event_type.into();
-        assert!(
-            matches!(event.to_message("things"), Err(WireError::Subject(refused)) if refused == event_type)
-        );
+        let message = event.to_message("things");
+        assert_matches!(message, Err(WireError::Subject(refused)) if refused == event_type);
     }
 }
 

@@ -103,6 +103,8 @@ fn match_only(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use clap::{CommandFactory, Parser};
 
     use super::*;
@@ -146,7 +148,7 @@ mod tests {
     #[test]
     fn serving_needs_the_required_setting() {
         let line = "mail --database-url postgres://mail";
-        assert!(matches!(parse(line), Invocation::Other));
+        assert_matches!(parse(line), Invocation::Other);
         let error = Config::try_parse_from(line.split(' ')).unwrap_err();
         assert!(error.to_string().contains("--mail-url"), "{error}");
     }

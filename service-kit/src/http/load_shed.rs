@@ -65,6 +65,8 @@ impl LoadShed {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use futures::future::join_all;
     use futures::{FutureExt, poll};
 
@@ -81,7 +83,7 @@ mod tests {
         let admitted = queued.await.unwrap();
 
         assert!(limit.admit().await.is_err(), "the queue does not drain");
-        assert!(matches!(limit.admit().now_or_never(), Some(Err(_))));
+        assert_matches!(limit.admit().now_or_never(), Some(Err(_)));
         drop(admitted);
         assert!(
             limit.admit().await.is_ok(),

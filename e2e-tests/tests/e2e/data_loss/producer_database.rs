@@ -1,5 +1,6 @@
 //! order-service's database is restored to a point behind its stream.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use test_support::rows::run;
@@ -47,7 +48,7 @@ async fn orders_whose_payment_was_lost_while_stopped_are_refunded() {
 async fn try_cancel(drill: &Drill, order: Uuid) -> bool {
     let url = drill.pair.orders[0].url(&format!("/orders/{order}/cancel"));
     let response = send(http_client().post(url)).await;
-    assert!(matches!(response.status, 200 | 503), "{response:?}");
+    assert_matches!(response.status, 200 | 503, "{response:?}");
     response.status == 200
 }
 

@@ -1,5 +1,6 @@
 //! What every implementation of `Gateway` must do. Add yours here.
 
+use std::assert_matches;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
@@ -134,12 +135,9 @@ async fn assert_contract(config: &GatewayConfig, inputs: Inputs<'_>) {
     }
 
     let accepted = refund(gateway, &request, &captured.id).await;
-    assert!(
-        matches!(
-            accepted,
-            Ok(ChargeStatus::Refunded | ChargeStatus::RefundPending)
-        ),
-        "{accepted:?}"
+    assert_matches!(
+        accepted,
+        Ok(ChargeStatus::Refunded | ChargeStatus::RefundPending)
     );
     eventually(WAIT_TIMEOUT, "the refund completes", async || {
         let query = ChargeQuery::recorded(request.payment_id, Some(&captured.id));
@@ -152,12 +150,9 @@ async fn assert_contract(config: &GatewayConfig, inputs: Inputs<'_>) {
     })
     .await;
     let again = refund(gateway, &request, &captured.id).await;
-    assert!(
-        matches!(
-            again,
-            Ok(ChargeStatus::Refunded) | Err(GatewayError::Rejected(_))
-        ),
-        "{again:?}"
+    assert_matches!(
+        again,
+        Ok(ChargeStatus::Refunded) | Err(GatewayError::Rejected(_))
     );
     let refunded = Charge {
         status: ChargeStatus::Refunded,
@@ -190,10 +185,8 @@ async fn assert_contract(config: &GatewayConfig, inputs: Inputs<'_>) {
     }
 
     let (request, declined) = charge(gateway, inputs.declined).await;
-    assert!(
-        matches!(&declined.status, ChargeStatus::Declined(reason) if !reason.is_empty()),
-        "{declined:?}"
-    );
+    assert_matches!(&declined.status, ChargeStatus::Declined(reason) if !reason.is_empty(),
+        "{declined:?}");
     // A provider may forget the reason when the charge is cancelled.
     for query in queries(&request, &declined) {
         let found = gateway.look_up(&query).await.unwrap().unwrap();
@@ -220,10 +213,7 @@ async fn assert_contract(config: &GatewayConfig, inputs: Inputs<'_>) {
         ))
         .await
         .unwrap();
-    assert!(
-        matches!(&cancelled, Some(charge) if !charge.status.may_hold_money()),
-        "{cancelled:?}"
-    );
+    assert_matches!(&cancelled, Some(charge) if !charge.status.may_hold_money());
 }
 
 pub fn new_request((amount, method): (i64, &str)) -> ChargeRequest {

@@ -1,6 +1,7 @@
 //! Stripe: against localstripe or Stripe's test mode, and against recorded shapes for what
 //! localstripe lacks.
 
+use std::assert_matches;
 use std::time::{Instant, SystemTime};
 
 use axum::http::{StatusCode, Uri};
@@ -347,10 +348,7 @@ async fn only_the_customers_input_declines_an_order() {
         (500, json!({"type": "api_error"})),
     ] {
         let error = create(status, error).await;
-        assert!(
-            matches!(&error, GatewayError::InDoubt { reason, .. } if !reason.contains("sk_")),
-            "{error:?}"
-        );
+        assert_matches!(&error, GatewayError::InDoubt { reason, .. } if !reason.contains("sk_"));
     }
 }
 

@@ -1,5 +1,6 @@
 //! What an external handler learns about a restore of its database.
 
+use std::assert_matches;
 use std::sync::{Arc, Mutex};
 
 use outbox_core::testing::TestInbox;
@@ -73,17 +74,14 @@ async fn only_an_event_from_before_a_restore_may_have_unrecorded_calls() {
     consumer.deliver("new", 1, &new).await.unwrap();
 
     let answers = asker.0.lock().unwrap();
-    assert!(
-        matches!(
-            answers[..],
-            [
-                EarlierCalls::Recorded,
-                EarlierCalls::Recorded,
-                EarlierCalls::MaybeUnrecorded { .. },
-                EarlierCalls::Recorded
-            ]
-        ),
-        "{answers:?}"
+    assert_matches!(
+        answers[..],
+        [
+            EarlierCalls::Recorded,
+            EarlierCalls::Recorded,
+            EarlierCalls::MaybeUnrecorded { .. },
+            EarlierCalls::Recorded
+        ]
     );
 }
 

@@ -1,6 +1,7 @@
 //! Guarantee 5 at volume: from a seed, a share of the aggregates fails, hangs, is locked, has a gap
 //! or has a dead letter. The others complete meanwhile, and all complete after the repair.
 
+use std::assert_matches;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -266,8 +267,9 @@ impl Scenario {
                 Fault::None => assert_eq!(calls, [1, 1, 1], "counter {counter}"),
                 Fault::Missing => assert_eq!(calls, [0, 0, 0], "counter {counter}"),
                 Fault::Rejected => assert_eq!(calls, [1, 0, 0], "counter {counter}"),
-                _ => assert!(
-                    matches!(calls, [(1..), 0, 0]),
+                _ => assert_matches!(
+                    calls,
+                    [(1..), 0, 0],
                     "counter {counter}, {fault:?}: {calls:?}"
                 ),
             }

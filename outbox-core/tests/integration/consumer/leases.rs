@@ -1,5 +1,6 @@
 //! The lease on a parked event keeps a second instance from repeating the event's call.
 
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -95,10 +96,7 @@ async fn a_holder_that_cannot_renew_its_lease_starts_no_further_call() {
         inbox.handler.released.notify_one();
         inbox.handler.released.notify_one();
     });
-    assert!(
-        matches!(result, Err(ConsumerError::LeaseNotRenewed)),
-        "{result:?}"
-    );
+    assert_matches!(result, Err(ConsumerError::LeaseNotRenewed));
     assert_eq!(inbox.calls(), 3);
     inbox.await_effects(&["1"]).await;
 }
@@ -141,10 +139,7 @@ async fn a_call_that_fails_after_its_lease_has_ended_leaves_the_new_holder_alone
         let claim_elsewhere = "UPDATE parked_events SET lease_id = gen_random_uuid()";
         run(&inbox.db, claim_elsewhere).await;
     });
-    assert!(
-        matches!(result, Err(ConsumerError::LeaseNotRenewed)),
-        "{result:?}"
-    );
+    assert_matches!(result, Err(ConsumerError::LeaseNotRenewed));
     await_rows(
         &inbox.db,
         "SELECT count(lease_id) FROM parked_events",

@@ -2,6 +2,7 @@
 //! transaction of its own. The tests of a burst also run with shared transactions, to prove that
 //! their burst would show the fault.
 
+use std::assert_matches;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -456,7 +457,7 @@ async fn a_shutdown_releases_the_events_that_wait_for_a_connection() {
         }
     );
 
-    assert!(matches!(result, Err(ConsumerError::Stopped)), "{result:?}");
+    assert_matches!(result, Err(ConsumerError::Stopped));
     await_rows(
         &application.db,
         "SELECT count(*) FROM parked_events",

@@ -1,5 +1,7 @@
 //! What may be written in a new database epoch, and when everything may be written again.
 
+use std::assert_matches;
+
 use outbox_core::db::DbErrorClass;
 use outbox_core::internal::{Check, OutboxCheck, read_database_epoch};
 use outbox_core::telemetry::Health;
@@ -40,10 +42,7 @@ async fn without_the_broker_only_new_aggregates_are_written_for_30_seconds() {
     .await;
     append_as_new(&outbox, "new", 1).await.unwrap();
     let refused = outbox.begin(&context()).await.unwrap_err();
-    assert!(
-        matches!(refused, Error::Refused(WriteRefusal::NotReconciled)),
-        "{refused:?}"
-    );
+    assert_matches!(refused, Error::Refused(WriteRefusal::NotReconciled));
     assert_eq!(DbErrorClass::of(&refused), Some(DbErrorClass::WriteBarrier));
 
     run(
@@ -177,7 +176,7 @@ async fn a_transaction_for_new_aggregates_cannot_change_an_existing_one() {
     let outbox = Outbox::new(fixture.db.clone());
     append_as_new(&outbox, "key", 1).await.unwrap();
     let second = append_as_new(&outbox, "key", 2).await;
-    assert!(matches!(second, Err(Error::NotNew)), "{second:?}");
+    assert_matches!(second, Err(Error::NotNew));
     await_rows(
         &fixture.db,
         "SELECT aggregate_sequence FROM outbox_events",

@@ -1,5 +1,6 @@
 //! A process asks who else serves its names before it uses the broker.
 
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -113,10 +114,7 @@ async fn a_second_database_does_no_work_until_the_other_instances_have_stopped()
     let running = Running::start(runtime);
     await_refusal(&copy.health).await;
     let refused = outbox.begin(&context()).await.unwrap_err();
-    assert!(
-        matches!(refused, Error::Refused(WriteRefusal::SecondDatabase)),
-        "{refused:?}"
-    );
+    assert_matches!(refused, Error::Refused(WriteRefusal::SecondDatabase));
     assert_eq!(DbErrorClass::of(&refused), Some(DbErrorClass::WriteBarrier));
     assert_eq!(copy.calls(), 1, "only the call that has parked the event");
 

@@ -1,5 +1,6 @@
 //! Which writes a loss blocks, and how a repairer ends that.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -29,10 +30,7 @@ async fn is_blocked(outbox: &Outbox, key: &str) -> bool {
     let result = change(outbox, key).await;
     result
         .inspect_err(|error| {
-            assert!(
-                matches!(error, Error::Refused(WriteRefusal::LostChanges(_))),
-                "{error:?}"
-            );
+            assert_matches!(error, Error::Refused(WriteRefusal::LostChanges(_)));
         })
         .is_err()
 }
@@ -183,10 +181,7 @@ async fn a_separate_relay_keeps_the_barrier_closed_until_the_service_has_tried_i
     reconcile(&fixture).await;
     assert_eq!(unresolved(&fixture).await, 2);
     let refused = change(&outbox, "other").await.unwrap_err();
-    assert!(
-        matches!(refused, Error::Refused(WriteRefusal::NotReconciled)),
-        "{refused:?}"
-    );
+    assert_matches!(refused, Error::Refused(WriteRefusal::NotReconciled));
 
     let service = runtime(&fixture, &outbox, LossScope::Aggregates).with_repairer(Notes::default());
     let running = Running::start(service);

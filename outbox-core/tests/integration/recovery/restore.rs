@@ -1,5 +1,7 @@
 //! An outbox that is restored from a backup older than its stream.
 
+use std::assert_matches;
+
 use outbox_core::config::RetentionConfig;
 use outbox_core::db::DbErrorClass;
 use outbox_core::internal::{Check, OutboxCheck, Retention, read_database_epoch};
@@ -24,7 +26,7 @@ async fn two_events_with_one_sequence_are_an_error_in_a_handler_too() {
         .await
         .unwrap();
     let second = append(&mut tx, "key", 1, &ThingHappened(json!("two")), &context).await;
-    assert!(matches!(second, Err(Error::DuplicateEvent)), "{second:?}");
+    assert_matches!(second, Err(Error::DuplicateEvent));
 }
 
 #[tokio::test]

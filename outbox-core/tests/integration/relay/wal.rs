@@ -1,5 +1,7 @@
 //! CDC reads only the outbox's events, and retains little WAL.
 
+use std::assert_matches;
+
 use futures::future::join_all;
 use outbox_core::cdc::WalConfig;
 use outbox_core::internal::{WalError, WalEvent, WalFollower, WalReader};
@@ -172,7 +174,7 @@ async fn one_relay_reads_the_wal_and_another_takes_over() {
     let outbox = TestOutbox::new().await;
     let first = reader(&outbox.db).await;
     let second = WalReader::open(&outbox.db, &replication(&outbox.db), BATCH).await;
-    assert!(matches!(second, Err(WalError::Taken)), "{second:?}");
+    assert_matches!(second, Err(WalError::Taken));
     drop(first);
     eventually(WAIT_TIMEOUT, "another relay reads the WAL", async || {
         WalReader::open(&outbox.db, &replication(&outbox.db), BATCH)

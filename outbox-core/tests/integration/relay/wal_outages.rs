@@ -1,5 +1,7 @@
 //! When CDC fails, the relay still publishes every event, and PostgreSQL retains no WAL.
 
+use std::assert_matches;
+
 use outbox_core::append;
 use outbox_core::cdc::WalConfig;
 use outbox_core::config::RelayConfig;
@@ -261,10 +263,7 @@ async fn a_relay_that_waits_for_its_slot_does_not_read_the_wal() {
     )
     .await;
     let another = WalReader::open(&outbox.db, &replication(&outbox.db), 1).await;
-    assert!(
-        matches!(another, Err(WalError::Replication { .. })),
-        "{another:?}"
-    );
+    assert_matches!(another, Err(WalError::Replication { .. }));
     assert!(
         open.await.unwrap().is_err(),
         "the transaction is still open"
@@ -295,7 +294,7 @@ async fn a_reader_stops_at_the_wal_retention_limit() {
     let error = tokio::time::timeout(WAIT_TIMEOUT, first_error)
         .await
         .expect("the limit is checked periodically");
-    assert!(matches!(error, WalError::RetentionLimit { .. }), "{error}");
+    assert_matches!(error, WalError::RetentionLimit { .. });
 }
 
 const RETAINED_BYTES: &str =
