@@ -324,8 +324,10 @@ async fn erase_does_not_miss_a_message_that_expired_before_the_streams_age_was_r
     broker.update_stream(raised).await.unwrap();
 
     let producer = Ctl::of(&fixture.outbox).await;
+    // With the subscriber's database, its inbox would settle the matter.
     let erase = ["erase", "thing", &key.to_string(), "--yes"];
-    assert_eq!(producer.json(&erase).await["result"]["outbox_events"], 1);
+    let output = producer.run(&erase).await;
+    assert_eq!(fixture.outbox.count("true").await, 0, "{output:?}");
 }
 
 #[tokio::test]

@@ -46,7 +46,7 @@ async fn messages_of_another_releases_filter_ask_for_that_filter_and_not_for_a_h
     run(&outbox.db, wider).await;
 
     let advice = "deploy a release with this subject filter, or retire the filter: outboxctl ignore 'subject crm.>'";
-    assert_contains(&ctl.run(&["status"]).await.out, &[advice]);
+    ctl.await_problem(advice).await;
 }
 
 #[tokio::test]
