@@ -22,7 +22,7 @@ prepare_engine() {
   if [[ -f $script ]]; then
     echo "Running $script, from outside this repository, for a Docker engine and local images (see docs/CONTRIBUTING.md)."
     docker info >/dev/null 2>&1 || engine_is_ours=yes
-    bash $script postgres:18-alpine nats:2.15-alpine --for Dockerfile
+    bash $script postgres:{18.6-,18-,}alpine nats:{2.15.1,2.15,2}-alpine --for Dockerfile
   fi
   docker info >/dev/null
   # A run that was killed has left its volumes behind, but the checks expect empty databases.
@@ -41,7 +41,7 @@ clean_up_docker() {
 }
 
 start_compose() {
-  if ! docker compose up --wait --wait-timeout 120; then
+  if ! docker compose up -d --wait --wait-timeout 120; then
     docker compose ps --all
     docker compose logs --tail 40
     return 1

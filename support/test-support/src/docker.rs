@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use rustix::process::Signal;
 use testcontainers::bollard::query_parameters::{InspectImageOptions, KillContainerOptions};
 use testcontainers::core::client::docker_client_instance;
@@ -29,14 +29,26 @@ pub(crate) async fn is_available() -> bool {
 
 pub(crate) struct Image {
     pub(crate) name: &'static str,
-    pub(crate) tag: &'static str,
+    /// The exact version on which the tests have passed, so that no new release of the server can
+    /// break somebody's first run.
+    pub(crate) tested_tag: &'static str,
+    /// Used with `E2E_IMAGES=newest`.
+    pub(crate) newest_tag: &'static str,
     pub(crate) port: u16,
 }
 
 impl Image {
+    fn tag(&self) -> anyhow::Result<&'static str> {
+        match std::env::var("E2E_IMAGES").unwrap_or_default().as_str() {
+            "" => Ok(self.tested_tag),
+            "newest" => Ok(self.newest_tag),
+            other => bail!("E2E_IMAGES is {other:?}, but its only value is newest"),
+        }
+    }
+
     /// Pulls the image, unless the engine has it.
     pub(crate) async fn pull(&self) -> anyhow::Result<()> {
-        let reference = format!("{}:{}", self.name, self.tag);
+        let reference = format!("{}:{}", self.name, self.tag()?);
         if docker_client_instance()
             .await?
             .inspect_image(&reference, None::<InspectImageOptions>)
@@ -46,7 +58,7 @@ impl Image {
             print_progress(&format!("pulling {reference}"));
             let _ = timeout(
                 PULL_TIMEOUT,
-                GenericImage::new(self.name, self.tag).pull_image(),
+                GenericImage::new(self.name, self.tag()?).pull_image(),
             )
             .await??;
         }
@@ -63,7 +75,7 @@ impl Image {
     ) -> anyhow::Result<Container> {
         let name = format!("outbox-e2e-{}", Uuid::now_v7().simple());
         let reaper = CleanupGuard::run(r#"docker rm --force --volumes "$1""#, &name)?;
-        let mut request = GenericImage::new(self.name, self.tag)
+        let mut request = GenericImage::new(self.name, self.tag()?)
             .with_container_name(name)
             .with_cmd(command.iter().copied())
             .with_mapped_port(port, self.port.tcp())

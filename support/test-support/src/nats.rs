@@ -25,7 +25,8 @@ static KIND: Kind = Kind {
     #[cfg(feature = "docker")]
     image: Image {
         name: "nats",
-        tag: "2.15-alpine",
+        tested_tag: "2.15.1-alpine",
+        newest_tag: "2-alpine",
         port: 4222,
     },
     installed: Installed {

@@ -28,7 +28,8 @@ pub(crate) static KIND: Kind = Kind {
     #[cfg(feature = "docker")]
     image: Image {
         name: "postgres",
-        tag: "18-alpine",
+        tested_tag: "18.6-alpine",
+        newest_tag: "alpine",
         port: 5432,
     },
     installed: Installed {

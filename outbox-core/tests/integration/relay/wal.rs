@@ -271,11 +271,16 @@ async fn a_misconfiguration_is_reported_with_its_remedy() {
 
     let postgres = Postgres::start_with(&["wal_level=replica"]).await.unwrap();
     let db = database(&postgres).await;
-    let error = WalReader::open(&db, &replication(&db), BATCH)
-        .await
-        .unwrap_err()
-        .to_string();
-    assert!(error.contains("set wal_level = logical"), "{error}");
+    let version = sqlx::query_scalar("SELECT current_setting('server_version_num')::int");
+    let version: i32 = version.fetch_one(&db).await.unwrap();
+    match WalReader::open(&db, &replication(&db), BATCH).await {
+        // From version 19 on, PostgreSQL turns logical decoding on by itself.
+        Ok(_) => assert!(version >= 19_00_00, "{version}"),
+        Err(error) => assert!(
+            error.to_string().contains("set wal_level = logical"),
+            "{error}"
+        ),
+    }
 }
 
 #[tokio::test]

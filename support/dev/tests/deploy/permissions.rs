@@ -106,14 +106,15 @@ async fn exchange(socket: &mut BufReader<TcpStream>, commands: &str) -> Result<S
 }
 
 /// With `allow_responses`, a user may publish to the reply address of any message that it has
-/// received, even if the user has sent that message itself.
+/// received, even if the user has sent that message itself. The addresses are ordinary subjects, because
+/// from 2.15.3 on, NATS does not even deliver a question whose reply address begins with `$JS.`.
 #[tokio::test]
 async fn a_user_gains_no_permission_by_answering_its_own_question() -> Result<()> {
     let broker = SecuredBroker::start().await?;
     for (user, forbidden) in [
         (ORDER_USER, "payments.PaymentCaptured"),
-        (PAYMENT_USER, "$JS.API.STREAM.DELETE.ORDERS"),
-        (TEMPLATE_USER, "$JS.API.STREAM.DELETE.SAMPLES"),
+        (PAYMENT_USER, "orders.OrderPaid"),
+        (TEMPLATE_USER, "samples.SampleTaken"),
     ] {
         let peers = user.peers_subject();
         let listen = format!("SUB {peers} 1\r\n");
