@@ -15,14 +15,17 @@ use uuid::Uuid;
 
 use crate::reaper::Folder;
 
-/// The folder of the running build's programs, such as `target/debug`.
+/// The folder of the running build's profile, such as `target/debug`. With cargo's setting
+/// `build.build-dir`, a test runs from that directory, and gets the profile's folder there.
 pub fn build_folder() -> anyhow::Result<PathBuf> {
     let executable = std::env::current_exe()?;
-    // Cargo keeps a test program several levels further down, and does not promise how many.
+    // Cargo keeps a test program several levels further down, and does not promise how many. It always
+    // creates `examples` in the target directory, and `incremental` in the build directory. Its lock
+    // files would not do, because it writes none on NFS.
     let folder = executable
         .ancestors()
-        .find(|folder| folder.join(".cargo-lock").exists())
-        .context("this program does not run from cargo's target folder")?;
+        .find(|folder| folder.join("examples").is_dir() || folder.join("incremental").is_dir())
+        .context("this program does not run from cargo's target or build directory")?;
     Ok(folder.to_owned())
 }
 

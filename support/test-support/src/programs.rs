@@ -45,7 +45,7 @@ pub fn services() -> anyhow::Result<Vec<String>> {
 /// Builds one of the workspace's programs, and returns its path.
 pub async fn program(name: &str) -> anyhow::Result<PathBuf> {
     build(&[name]).await?;
-    Ok(program_folder()?.join(name))
+    stable_path(&build_folder()?.join(name))
 }
 
 /// Builds programs with the profile and the features of this process, so that no dependency
@@ -88,8 +88,8 @@ pub async fn build(names: &[&str]) -> anyhow::Result<()> {
         missing.join(", ")
     );
     for name in missing {
-        link(&folder.join(name), &program_folder()?.join(name))
-            .with_context(|| format!("linking {name}"))?;
+        let program = folder.join(name);
+        link(&program, &stable_path(&program)?).with_context(|| format!("linking {name}"))?;
         built.insert(name.to_owned());
     }
     Ok(())
@@ -99,7 +99,7 @@ pub async fn build(names: &[&str]) -> anyhow::Result<()> {
 #[cfg(all(feature = "fixtures", feature = "crash-points"))]
 pub(crate) async fn pin(program: &Path) -> anyhow::Result<PathBuf> {
     static PINNED: Mutex<BTreeSet<PathBuf>> = Mutex::const_new(BTreeSet::new());
-    let path = program_folder()?.join(program.file_name().context("a program has a name")?);
+    let path = stable_path(program)?;
     let mut pinned = PINNED.lock().await;
     if !pinned.contains(&path) {
         link(program, &path).with_context(|| format!("linking {}", program.display()))?;
@@ -109,15 +109,15 @@ pub(crate) async fn pin(program: &Path) -> anyhow::Result<PathBuf> {
 }
 
 /// Programs run from a folder for their features, because a build with other features replaces
-/// cargo's own files.
-fn program_folder() -> anyhow::Result<PathBuf> {
-    let folder = build_folder()?.join(if cfg!(feature = "crash-points") {
+/// cargo's own files. That folder is beside the program, because a link cannot cross file systems.
+fn stable_path(program: &Path) -> anyhow::Result<PathBuf> {
+    let folder = program.with_file_name(if cfg!(feature = "crash-points") {
         "crash-points"
     } else {
         "programs"
     });
     std::fs::create_dir_all(&folder)?;
-    Ok(folder)
+    Ok(folder.join(program.file_name().context("a program has a name")?))
 }
 
 /// Replaces `to` atomically with a hard link. A copy could fail to start with `ETXTBSY`, if another
