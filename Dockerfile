@@ -1,18 +1,30 @@
-# One image holds all programs; each container names the one that it runs.
+# One image holds all programs; each container names the one that it runs. The file needs no BuildKit, which Compose 5
+# uses only if buildx is installed.
+
+# The workspace with empty services. It stays the same when you edit a service, so Docker keeps what is compiled from it.
+FROM rust:1.100-slim-bookworm AS dependencies
+WORKDIR /src
+COPY . .
+RUN rm -rf migrations \
+ && for service in $(find . -maxdepth 1 -name '*-service'); do \
+      rm -rf $service/src $service/.sqlx && mkdir $service/src && touch $service/src/lib.rs \
+      && echo 'fn main() {}' >$service/src/main.rs || exit; \
+    done
 
 FROM rust:1.100-slim-bookworm AS build
 WORKDIR /src
 # A profile of Cargo.toml. docker-compose.yml chooses `compose`, which is not optimised and compiles much faster.
 ARG PROFILE=release
 ENV SQLX_OFFLINE=true CARGO_INCREMENTAL=0
+COPY --from=dependencies /src .
+ARG BUILD="cargo build --locked --profile $PROFILE --features service-kit/wal-tls --package service-kit --package outboxctl"
+# A crate that uses a service cannot compile yet. The next step reports any real error.
+RUN $BUILD $(printf ' --package %s' *-service) || true
+# Cargo goes by the times of files, so without `touch` it would keep the empty services.
 COPY . .
-# The cache mounts keep the compiled crates, so that a rebuild compiles only those that changed. A mount is not part
-# of the layer, which is why the same step copies the programs out of it.
-RUN --mount=type=cache,target=/usr/local/cargo/registry \
-    --mount=type=cache,target=/src/target \
-    services=$(echo *-service) \
- && packages=$(printf ' --package %s' $services service-kit outboxctl) \
- && cargo build --locked --profile $PROFILE --features service-kit/wal-tls $packages \
+RUN services=$(find . -maxdepth 1 -name '*-service' -printf '%f ') \
+ && for service in $services; do touch $service/src/*.rs; done \
+ && $BUILD $(printf ' --package %s' *-service) \
  && mkdir /programs \
  && cd target/$PROFILE \
  && cp $services outbox-relay outboxctl /programs

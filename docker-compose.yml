@@ -1,4 +1,4 @@
-# docker compose up --build --wait        PostgreSQL, NATS, the services, and the web UI on http://localhost:8000
+# docker compose up --build -d --wait     PostgreSQL, NATS, the services, and the web UI on http://localhost:8000
 # docker compose --profile '*' down -v    removes them with their data
 #
 # With RELAY=cdc, the relays read the WAL (docs/cdc.md). The passwords are for development. Ports are published on
@@ -36,7 +36,7 @@ x-settings: &settings
   HTTP_PROXY: ""
   http_proxy: ""
 
-# Optional, relays as separate processes: RELAY=off docker compose --profile relay up --build --wait
+# Optional, relays as separate processes: RELAY=off docker compose --profile relay up --build -d --wait
 # SEPARATE_RELAY=cdc makes them read the WAL.
 x-relay: &relay
   <<: *program
@@ -171,7 +171,7 @@ services:
       DATABASE_URL: postgres://payment_service:payment-secret@postgres/payments
       PEER_DATABASE_URL: postgres://order_service:order-secret@postgres/orders
 
-  # Optional, about five orders a second: docker compose up --wait --no-deps --force-recreate traffic
+  # Optional, about five orders a second: docker compose up -d --wait --no-deps --force-recreate traffic
   # A plain `docker compose down` removes the network but not this container, which can then only be recreated.
   # Without --no-deps, compose would also recreate an order-service that you have started with a setting such as RELAY=cdc.
   traffic:

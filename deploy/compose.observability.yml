@@ -1,6 +1,6 @@
 # Optional: the dashboard on http://localhost:3000, alerts on :9090, traces on :16686.
 #
-# OTEL_EXPORTER_OTLP_ENDPOINT=http://jaeger:4318 docker compose --profile observability up --build --wait
+# OTEL_EXPORTER_OTLP_ENDPOINT=http://jaeger:4318 docker compose --profile observability up --build -d --wait
 # docker compose --profile observability down -v
 #
 # If a port is taken, choose another with its variable below, such as GRAFANA_PORT. Prometheus and Grafana do not run as

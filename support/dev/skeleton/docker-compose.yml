@@ -1,4 +1,4 @@
-# docker compose up --build --wait        PostgreSQL, NATS, the services, and the web UI on http://localhost:8000
+# docker compose up --build -d --wait     PostgreSQL, NATS, the services, and the web UI on http://localhost:8000
 # docker compose --profile '*' down -v    removes them with their data
 #
 # If the library's repository is private, run `CARGO_HOME=target/docker cargo fetch` first (see the Dockerfile).
@@ -36,7 +36,7 @@ x-settings: &settings
   HTTP_PROXY: ""
   http_proxy: ""
 
-# Optional, relays as separate processes: RELAY=off docker compose --profile relay up --build --wait
+# Optional, relays as separate processes: RELAY=off docker compose --profile relay up --build -d --wait
 # SEPARATE_RELAY=cdc makes them read the WAL.
 x-relay: &relay
   <<: *program

@@ -36,4 +36,4 @@ jobs:
       - run: CARGO_HOME=target/docker cargo fetch
       # Until you have a service, the web UI has no database to show, and compose cannot start.
       - if: hashFiles('*-service/Cargo.toml') != ''
-        run: docker compose up --build --wait
+        run: docker compose up --build -d --wait
