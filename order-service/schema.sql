@@ -34,7 +34,16 @@ CREATE TABLE orders (
     CONSTRAINT orders_version_starts_at_one CHECK (version >= 1)
 )
 -- Nearly every order is updated soon after its insert, so each page keeps room for new row versions.
-WITH (fillfactor = 85);
+--
+-- Autovacuum leaves a table alone until it has had 2,000 changes. Without these thresholds:
+--
+-- 1. Autovacuum sees 60 orders, so PostgreSQL plans to read the whole table for each lookup.
+-- 2. A burst adds 15,000 rows, but each connection keeps its plan until autovacuum's next visit.
+--
+-- A table that autovacuum has never seen, or that has grown, gets plans that use its indexes.
+-- Give the same thresholds to each table of yours in which a request looks a row up.
+WITH (fillfactor = 85, autovacuum_analyze_threshold = 2000, autovacuum_vacuum_threshold = 2000,
+      autovacuum_vacuum_insert_threshold = 2000);
 
 -- GET /orders lists the newest orders first: all of them, those of a customer, or those with a status.
 CREATE INDEX orders_newest ON orders (created_at DESC, id DESC);
@@ -94,7 +103,10 @@ CREATE TABLE idempotency_keys (
     -- key arrive at once, only the request that wins the key inserts an order.
     order_id   uuid        NOT NULL REFERENCES orders DEFERRABLE INITIALLY DEFERRED,
     created_at timestamptz NOT NULL DEFAULT now()
-);
+)
+-- As for `orders`.
+WITH (autovacuum_analyze_threshold = 2000, autovacuum_vacuum_threshold = 2000,
+      autovacuum_vacuum_insert_threshold = 2000);
 
 -- For retention, which deletes the keys that are older than IDEMPOTENCY_RETENTION.
 CREATE INDEX idempotency_keys_oldest ON idempotency_keys (created_at);

@@ -21,7 +21,16 @@ CREATE TABLE parcels (
     consumed_events bigint      NOT NULL DEFAULT 0,
     -- dev: end
     created_at      timestamptz NOT NULL DEFAULT now()
-);
+)
+-- Autovacuum leaves a table alone until it has had 2,000 changes. Without these thresholds:
+--
+-- 1. Autovacuum sees 60 parcels, so PostgreSQL plans to read the whole table for each lookup.
+-- 2. A burst adds 15,000 rows, but each connection keeps its plan until autovacuum's next visit.
+--
+-- A table that autovacuum has never seen, or that has grown, gets plans that use its indexes.
+-- Give the same thresholds to each table of yours in which a request looks a row up.
+WITH (autovacuum_analyze_threshold = 2000, autovacuum_vacuum_threshold = 2000,
+      autovacuum_vacuum_insert_threshold = 2000);
 
 -- Without the owner, one caller could find out another's references, or take them first.
 -- Name each index and each constraint, so that the code can tell which one a statement has violated.

@@ -66,9 +66,6 @@ async fn start(service: Service, config: Config) -> Result<ExitCode, StartError>
         .with_repairer(OrderRepairer { key_retention })
         .with_timeouts(|_| repair::timeout_handlers())
         .with_retention(idempotency::old_keys(key_retention))
-        // A plan that was cached while `orders` was small would read the whole table for each order of
-        // a burst, until autovacuum's next visit. A scan that remains would look dear enough for JIT.
-        .with_transaction_settings(&[("enable_seqscan", "off"), ("jit", "off")])
         .with_readiness_probe(|state| commands::probe(state.outbox))
         .serve(config.service)
         .await

@@ -9,7 +9,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use test_support::requests::send_repeating_503;
 use test_support::things::run;
-use test_support::{await_count, eventually, http_client};
+use test_support::{Postgres, await_count, await_rows, eventually, http_client};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::io::AsyncWriteExt;
@@ -419,21 +419,53 @@ async fn no_filter_of_the_list_reads_the_whole_table() {
     assert!((1..ORDERS).contains(&read), "{read} rows were read");
 }
 
-/// PostgreSQL keeps such a plan until the next `ANALYZE`, however large a burst makes the table.
+/// With the statistics of a small table, PostgreSQL would plan to read all of it for each lookup, and
+/// would keep that plan however large a burst makes the table.
 #[tokio::test]
-async fn statistics_of_a_small_table_let_no_order_read_the_whole_table() {
+async fn autovacuum_lets_no_lookup_read_a_whole_table() {
+    let postgres = Postgres::start_with(&["autovacuum_naptime=1"]).await;
+    let postgres = postgres.unwrap();
+    let orders = postgres.create_database("orders").await.unwrap();
+    let payments = postgres.create_database("payments").await.unwrap();
+    let pair = Pair::builder().databases(&orders, &payments).start().await;
+    for id in place_orders(&pair, 60).await {
+        pair.await_status(id, "paid").await;
+    }
+    for db in [&pair.orders_db, &pair.payments_db] {
+        // After the second table, autovacuum has made a whole visit since the orders.
+        for table in ["first_visit", "second_visit"] {
+            let fill = format!("CREATE TABLE {table} AS SELECT generate_series(1, 60)");
+            run(db, &fill).await;
+            let visits = format!(
+                "SELECT autoanalyze_count FROM pg_stat_user_tables WHERE relname = '{table}'"
+            );
+            await_count(db, &visits, 1).await;
+        }
+        let seen = "SELECT count(*) FROM pg_class
+                    WHERE relname IN ('orders', 'idempotency_keys', 'payments') AND reltuples >= 0";
+        await_count(db, seen, 0).await;
+    }
+
+    for id in place_orders(&pair, 20).await {
+        pair.await_status(id, "paid").await;
+    }
+
+    assert_eq!(rows_read(&pair, "seq_tup_read").await, 0);
+}
+
+#[tokio::test]
+async fn a_rule_of_a_team_runs_with_the_planner_settings_of_its_role() {
     let pair = Pair::start().await;
-    place_orders(&pair, 1).await;
-    run(&pair.orders_db, "ANALYZE orders").await;
+    let note_settings = "
+        CREATE TABLE seen (seqscan text);
+        CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS
+            $$ BEGIN INSERT INTO seen VALUES (current_setting('enable_seqscan')); RETURN NULL; END $$;
+        CREATE TRIGGER note AFTER INSERT OR UPDATE ON orders FOR EACH ROW EXECUTE FUNCTION note()";
+    run(&pair.orders_db, note_settings).await;
 
-    place_orders(&pair, 49).await;
-    // A request for an order would itself read the table.
-    let paid = "SELECT count(*) FROM outbox_events WHERE event_type = 'OrderPaid'";
-    await_count(&pair.orders_db, paid, 50).await;
+    pair.place(100, "EUR").await;
 
-    // So does a client's retry, but one scan for each order would read 1 + 2 + … + 50 rows.
-    let read = rows_read(&pair, "seq_tup_read").await;
-    assert!(read < 1_000, "{read} rows were read");
+    await_rows(&pair.orders_db, "TABLE seen", &["on", "on"]).await;
 }
 
 /// Stops order-service, and returns these `counters` of `pg_stat_user_tables` for `orders`.
