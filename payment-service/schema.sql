@@ -137,7 +137,15 @@ CREATE TABLE payments (
     CONSTRAINT payments_charged_has_a_charge CHECK (status = 'declined' OR charge_id IS NOT NULL),
     CONSTRAINT payments_amount_is_in_range CHECK (amount BETWEEN 1 AND 9007199254740991),
     CONSTRAINT payments_version_counts_events CHECK (version >= 0 AND (version = 0) = (status = 'pending'))
-);
+)
+-- Autovacuum leaves a table alone until it has had 2,000 changes. Without these thresholds:
+--
+-- 1. Autovacuum sees 60 payments, so PostgreSQL plans to read the whole table for each lookup.
+-- 2. A burst adds 15,000 rows, but each connection keeps its plan until autovacuum's next visit.
+--
+-- A table that autovacuum has never seen, or that has grown, gets plans that use its indexes.
+WITH (autovacuum_analyze_threshold = 2000, autovacuum_vacuum_threshold = 2000,
+      autovacuum_vacuum_insert_threshold = 2000);
 
 -- A webhook about a dispute, or about a refund from the dashboard, names only the charge. A hash index
 -- takes an id of any length.
@@ -157,6 +165,14 @@ CREATE TABLE accepted_gateways (
     -- When an operator last confirmed a move. Older payments belong to another account.
     moved_at         timestamptz
 );
+
+-- Makes the statement that calls it wait at most 100 ms for a locked row, and returns true. A handler's
+-- `call` runs its statements on the pool, outside the handler's transaction and its lock timeout. Without
+-- this function, a statement would keep its connection for ten seconds, and other orders would wait
+-- for that connection, or for the other intents of the statement. A transaction with `SET LOCAL` would
+-- cost two more round trips.
+CREATE FUNCTION limit_lock_wait() RETURNS boolean
+LANGUAGE sql AS $$ SELECT set_config('lock_timeout', '100ms', true) IS NOT NULL $$;
 
 -- Returns true if the order has a payment, and so must get no intent. This is a function so that it
 -- can insist on the index. A plan that was cached while the table was empty would otherwise scan

@@ -78,6 +78,7 @@ pub async fn insert(
                     $8::text[])
              AS new (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence, ordered_at, fingerprint)
         WHERE NOT order_has_payment(new.order_id) AND new.fingerprint IN (SELECT fingerprint FROM accepted_gateways)
+          AND limit_lock_wait()
         ORDER BY payment_id
         ON CONFLICT (payment_id) DO UPDATE
         SET is_repeat = true, requested_at = now(), ordered_at = coalesce(intent.ordered_at, excluded.ordered_at)
@@ -269,7 +270,7 @@ impl ChargeIntents {
         let row = sqlx::query!(
             r#"
             UPDATE charge_intents SET rejected_at = coalesce(rejected_at, now())
-            WHERE payment_id = $1
+            WHERE payment_id = $1 AND limit_lock_wait()
             RETURNING is_repeat, extract(epoch FROM now() - rejected_at)::float8 AS "seconds!"
             "#,
             intent.payment_id,
@@ -290,7 +291,10 @@ impl ChargeIntents {
     /// backup has lost needs no intent, because each attempt for such an event begins with a look-up.
     pub async fn withdraw(&self, intent: &Intent) -> sqlx::Result<()> {
         sqlx::query!(
-            "DELETE FROM charge_intents WHERE payment_id = $1 AND NOT is_repeat AND charge_id IS NULL AND abandoned_at IS NULL",
+            r#"
+            DELETE FROM charge_intents
+            WHERE payment_id = $1 AND NOT is_repeat AND charge_id IS NULL AND abandoned_at IS NULL AND limit_lock_wait()
+            "#,
             intent.payment_id,
         )
         .execute(&self.db)
@@ -305,7 +309,7 @@ impl PreparedCharges for ChargeIntents {
         sqlx::query_scalar!(
             r#"
             UPDATE charge_intents SET charge_id = coalesce(charge_id, $2)
-            WHERE payment_id = $1 AND abandoned_at IS NULL
+            WHERE payment_id = $1 AND abandoned_at IS NULL AND limit_lock_wait()
             RETURNING charge_id AS "charge_id!"
             "#,
             payment_id,

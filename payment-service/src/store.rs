@@ -133,7 +133,7 @@ pub async fn request_refund(db: &PgPool, order_id: Uuid) -> sqlx::Result<RefundR
         UPDATE payments
         SET refund_requested_at = now(), reason = CASE status WHEN 'pending' THEN 'cancelled' END
         WHERE order_id = $1 AND status IN ('pending', 'captured') AND refund_requested_at IS NULL
-          AND written_off_at IS NULL
+          AND written_off_at IS NULL AND limit_lock_wait()
         "#,
         order_id,
     )
@@ -152,7 +152,7 @@ pub async fn expire(db: &PgPool, payment: &Payment) -> sqlx::Result<RefundRecord
         r#"
         UPDATE payments
         SET refund_requested_at = coalesce(refund_requested_at, now()), reason = coalesce(reason, $3)
-        WHERE id = $1 AND status = $2
+        WHERE id = $1 AND status = $2 AND limit_lock_wait()
         "#,
         payment.id,
         payment.status as _,

@@ -6,8 +6,10 @@ use std::sync::Arc;
 use futures::future::join_all;
 use outbox_core::{Envelope, ExternalHandler, HandlerError, Received};
 use sqlx::PgPool;
+use test_support::await_rows;
 use test_support::rows::columns_without_a_value;
-use test_support::{await_rows, things::run};
+use test_support::things::{WAIT_TIMEOUT, run};
+use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::{begin, database, order_created, sandbox_settlement};
@@ -17,6 +19,7 @@ use crate::gateway::SANDBOX;
 use crate::operator::write_off::{Options, write_off};
 use crate::orders::OrderCreated;
 use crate::payment::Report;
+use crate::store;
 
 /// What happens to all three orders of a case at the same time.
 #[derive(Debug, Clone, Copy)]
@@ -260,4 +263,27 @@ async fn a_payment_finds_its_intent_by_the_index_although_the_table_was_empty() 
     handler.handle(&mut tx, &event, &output).await.unwrap();
 
     assert_eq!(scans().fetch_one(&mut *tx).await.unwrap(), before);
+}
+
+/// The pool of these tests has no lock timeout, so a statement that waited would wait for ever.
+#[tokio::test]
+async fn a_locked_intent_or_payment_holds_up_no_other_order() {
+    let db = database().await;
+    let handler = ChargeHandler::new(sandbox_settlement(&db).await);
+    let [stored, locked, free] = [100; 3].map(|amount| order_created(Uuid::now_v7(), amount));
+    let output = handler.call(&stored).await.unwrap();
+    let mut tx = begin(&db).await;
+    handler.handle(&mut tx, &stored, &output).await.unwrap();
+    tx.commit().await.unwrap();
+    handler.call(&locked).await.unwrap();
+    let lock = "BEGIN; SELECT FROM charge_intents FOR UPDATE; SELECT FROM payments FOR UPDATE";
+    let _lock = db.begin_with(lock).await.unwrap();
+
+    let refund = store::request_refund(&db, stored.data.order_id);
+    let calls = async { tokio::join!(handler.call(&locked), handler.call(&free), refund) };
+    let (locked, free, refund) = timeout(WAIT_TIMEOUT, calls).await.unwrap();
+
+    assert!(free.unwrap().is_some());
+    assert!(matches!(locked, Err(HandlerError::Unavailable(_))));
+    assert!(refund.unwrap_err().to_string().contains("lock timeout"));
 }
