@@ -9,9 +9,10 @@
 //! for one commit.
 
 use std::collections::HashSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::called_event::CalledEvent;
+use super::distance::Distance;
 use super::handlers::{CallResult, Handlers};
 use super::inbox;
 use super::step::{Obstacle, Outcome, Step};
@@ -43,6 +44,7 @@ pub struct Committer {
     pub handlers: Handlers,
     /// Notified when this instance has made a parked event due, or has scheduled one.
     pub wake_parked_loop: Wakeup,
+    pub distance: Distance,
     /// Limits how many events of this subscription hold a connection or queue for one. All
     /// subscriptions share that queue. Without this limit, the rebuild of a projection would keep 500
     /// events in it, and each event of another subscription would wait behind them all.
@@ -57,6 +59,7 @@ impl Committer {
             consumer,
             handlers,
             wake_parked_loop: Wakeup::default(),
+            distance: Distance::default(),
         }
     }
 
@@ -86,12 +89,14 @@ impl Committer {
         {
             return Err("an event cannot share a transaction with its duplicate".into());
         }
+        let started_at = Instant::now();
         let mut tx = self
             .outbox
             .begin_as(Writer::Handler {
                 lock_timeout: INBOX_LOCK_TIMEOUT,
             })
             .await?;
+        self.distance.note(started_at.elapsed());
 
         // The record comes before the effect, because the record locks each aggregate. A concurrent
         // duplicate therefore waits here, before its handler has run, and then finds that the event

@@ -153,7 +153,8 @@ impl Handlers {
     /// holds for all handlers of this set, whether you register them before or after this call.
     ///
     /// Up to 250 events that are ready at the same moment then pay for one commit, and
-    /// [`Handler::handle_batch`] can serve them with one statement. The consecutive events of a busy
+    /// [`Handler::handle_batch`] can serve them with one statement. If the database is far away,
+    /// fewer events share a transaction, and more transactions run at once. The consecutive events of a busy
     /// aggregate share a transaction too, unless they have an external call. A handler with one
     /// quick `INSERT` gets several times as fast, as `docs/benchmarks.md` shows. A handler with slow
     /// statements can get slower, because the events of one transaction run one after the other.

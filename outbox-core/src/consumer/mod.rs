@@ -49,6 +49,7 @@ mod commit;
 mod counters;
 pub(crate) mod database_epoch;
 mod dead_letters;
+mod distance;
 pub(crate) mod durable;
 mod event_types;
 pub(crate) mod filter;

@@ -50,8 +50,8 @@ use crate::util::wakeup::Wakeup;
 /// of that transaction or in the queue for its connection. Without the shorter timeout:
 ///
 /// 1. Somebody locks the rows that 300 events need.
-/// 2. Each of those events holds one of three connections for the whole `LOCK_TIMEOUT`.
-/// 3. A healthy event behind them waits for 25 seconds.
+/// 2. Each of those events holds one of seven connections for the whole `LOCK_TIMEOUT`.
+/// 3. A healthy event behind them waits for ten seconds.
 const SHORT_LOCK_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Processes the events of one subscription. The fetch loop and the parked loop share one
@@ -82,6 +82,7 @@ impl Processor {
         config: ConsumerConfig,
     ) -> Self {
         let policy = FailurePolicy::new(&config, outbox.health.clone(), subscription.component());
+        let connections = outbox.single_event_connections.total_limit();
         let epochs = Arc::new(EpochCache::new(outbox.db.clone()));
         let committer = Arc::new(Committer::new(
             outbox,
@@ -93,6 +94,8 @@ impl Processor {
         let stopped = CancellationToken::new();
         let reader = Arc::clone(&committer);
         let writer = Arc::clone(&committer);
+        let distance = committer.distance.clone();
+        let batch_size = move || distance.batch_size();
         Self {
             parking: Parking {
                 committer: Arc::clone(&committer),
@@ -101,7 +104,7 @@ impl Processor {
                 stopped: stopped.clone(),
             },
             lookups: Batcher::spawn(move |events| look_up_batch(Arc::clone(&reader), events)),
-            commits: Batcher::spawn(move |batch| {
+            commits: Batcher::spawn_with(connections, batch_size, move |batch| {
                 commit_batch(Arc::clone(&writer), batch, LOCK_TIMEOUT)
             }),
             aggregate_batches: AggregateBatches::new(Arc::clone(&committer), stopped.clone()),

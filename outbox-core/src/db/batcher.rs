@@ -16,13 +16,13 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 /// Maximum number of items in one batch.
-const MAX_BATCH: usize = 250;
+pub const MAX_BATCH: usize = 250;
 /// When this many items are waiting for a batch, further callers wait for room in the queue.
 const MAX_QUEUED: usize = 4 * MAX_BATCH;
 
-/// While this many batches run, no further batch starts, and new items gather for the next batch.
-/// That is how batches grow with the load, without a timer.
-const MAX_CONCURRENCY: usize = 2;
+/// While this many batches run, new items gather for the next batch. That is how batches grow with the
+/// load, without a timer.
+const MIN_CONCURRENCY: usize = 2;
 
 /// A batch of this size shows that the process is under load. The next batch then gathers items until
 /// that one has ended, but at most for `MAX_GATHERING`, because a small batch costs nearly as much as a
@@ -30,7 +30,7 @@ const MAX_CONCURRENCY: usize = 2;
 const GATHERING_THRESHOLD: usize = 8;
 const MAX_GATHERING: Duration = Duration::from_millis(50);
 
-/// A batch that runs longer than this stops counting towards `MAX_CONCURRENCY`. Otherwise two
+/// A batch that runs longer than this stops counting towards the concurrency. Otherwise two
 /// batches that hang, for example on a locked row, would hold back every later item.
 const SLOW_BATCH: Duration = Duration::from_millis(250);
 
@@ -92,24 +92,55 @@ impl<T: Send + 'static, R: Send + 'static, E: Send + Sync + 'static> Batcher<T, 
     where
         F: Future<Output = Result<Vec<R>, E>> + Send + 'static,
     {
+        Self::spawn_with(MIN_CONCURRENCY, || MAX_BATCH, work)
+    }
+
+    /// Does the same as [`spawn`](Self::spawn), for work that takes longer with each item. A batch has at
+    /// most `max_size()` items. A full one starts at once, unless `concurrency` batches are running.
+    pub fn spawn_with<F>(
+        concurrency: usize,
+        max_size: impl Fn() -> usize + Send + 'static,
+        work: impl Fn(Vec<T>) -> F + Send + 'static,
+    ) -> Self
+    where
+        F: Future<Output = Result<Vec<R>, E>> + Send + 'static,
+    {
         let (queue, mut receiver) = mpsc::channel(MAX_QUEUED);
+        let concurrency = concurrency.max(MIN_CONCURRENCY);
         tokio::spawn(async move {
             let mut batches = JoinSet::new();
-            let slots = Arc::new(Semaphore::new(MAX_CONCURRENCY));
+            let slots = Arc::new(Semaphore::new(concurrency));
             let mut last_size = 0;
             while let Ok(slot) = Arc::clone(&slots).acquire_owned().await
                 && let Some(first) = receiver.recv().await
             {
-                if last_size >= GATHERING_THRESHOLD {
-                    // The other slot is free as soon as no batch runs.
-                    drop(timeout(MAX_GATHERING, slots.acquire()).await);
+                let max_size = max_size();
+                let mut batch = vec![first];
+                let is_full = async {
+                    while batch.len() < max_size
+                        && let Some(item) = receiver.recv().await
+                    {
+                        batch.push(item);
+                    }
+                };
+                // Each running batch has a slot, and so has this one.
+                let fewer_run_than = |count| slots.acquire_many((concurrency - count) as u32);
+                let has_gathered = async {
+                    drop(fewer_run_than(MIN_CONCURRENCY).await);
+                    if last_size >= GATHERING_THRESHOLD {
+                        drop(timeout(MAX_GATHERING, fewer_run_than(1)).await);
+                    }
+                };
+                tokio::select! {
+                    () = is_full => {}
+                    () = has_gathered => {}
                 }
                 // Let the callers that are runnable right now submit their items, so that they join
                 // this batch.
                 tokio::task::yield_now().await;
-                let batch =
-                    std::iter::once(first).chain(std::iter::from_fn(|| receiver.try_recv().ok()));
-                let (items, replies): (Vec<T>, Vec<Reply<R, E>>) = batch.take(MAX_BATCH).unzip();
+                let waiting = std::iter::from_fn(|| receiver.try_recv().ok());
+                let batch = batch.into_iter().chain(waiting).take(max_size);
+                let (items, replies): (Vec<T>, Vec<Reply<R, E>>) = batch.unzip();
                 last_size = items.len();
                 let results = work(items);
                 // A `JoinSet` keeps finished tasks until they are joined, so clear them out.
@@ -194,6 +225,25 @@ mod tests {
         assert_eq!(behind_eight[7..], [8, 3, 3, 3]);
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn full_batches_run_side_by_side_up_to_the_concurrency() {
+        let started_at = tokio::time::Instant::now();
+        let batcher = Batcher::<_, _, ()>::spawn_with(
+            4,
+            || 10,
+            move |items: Vec<()>| async move {
+                let millis = started_at.elapsed().as_millis();
+                tokio::time::sleep(Duration::from_millis(20)).await;
+                Ok(vec![millis; items.len()])
+            },
+        );
+        let starts = join_all([(); 50].map(async |()| batcher.submit(()).await.unwrap())).await;
+        assert_eq!(
+            starts,
+            [[0; 10], [0; 10], [0; 10], [0; 10], [20; 10]].concat()
+        );
+    }
+
     #[tokio::test]
     async fn each_item_of_a_failed_batch_gets_the_error() {
         let batcher = Batcher::<(), (), _>::spawn(async |_| Err(sqlx::Error::PoolTimedOut));
@@ -234,7 +284,7 @@ mod tests {
                 Ok(hangs)
             }
         });
-        for _ in 0..MAX_CONCURRENCY {
+        for _ in 0..MIN_CONCURRENCY {
             assert!(timeout(SLOW_BATCH, batcher.submit(true)).await.is_err());
         }
         let later = timeout(Duration::from_secs(30), batcher.submit(false)).await;

@@ -29,11 +29,13 @@ use crate::config::RelayConfig;
 use crate::util::sync::lock;
 use crate::util::wakeup::Wakeup;
 
-/// After a claim of at least `LINGER_THRESHOLD` events, the relay ignores wake-ups for this time,
-/// so that the next batch is fuller. A fuller batch costs less for each event, and its events share
-/// one disk sync of the broker.
-const LINGER: Duration = Duration::from_millis(25);
+/// After a claim of at least `LINGER_THRESHOLD` events, the relay ignores wake-ups for a moment, so
+/// that the next batch is fuller. A fuller batch costs less for each event, and its events share one
+/// disk sync of the broker. The time grows with the claim, so that only a heavy load waits longest.
 const LINGER_THRESHOLD: usize = 8;
+const LINGER_PER_EVENT: Duration = Duration::from_millis(2);
+const MIN_LINGER: Duration = Duration::from_millis(25);
+const MAX_LINGER: Duration = Duration::from_millis(50);
 
 /// The scan cursor is reset at this interval, because events can become due behind the cursor: a
 /// retry whose backoff has ended, or an event whose transaction committed late.
@@ -86,7 +88,7 @@ struct State {
 #[derive(Debug, Clone, Copy)]
 enum Wait {
     None,
-    Linger,
+    Linger(Duration),
     Idle(Duration),
 }
 
@@ -190,7 +192,9 @@ impl PollSchedule {
         state.has_blocked = state.has_skipped || claim.stats.candidates as usize > claimed;
         state.next = match claimed {
             _ if claim.is_full => Wait::None,
-            LINGER_THRESHOLD.. => Wait::Linger,
+            LINGER_THRESHOLD.. => {
+                Wait::Linger((LINGER_PER_EVENT * claimed as u32).clamp(MIN_LINGER, MAX_LINGER))
+            }
             _ => Wait::Idle(state.idle_interval),
         };
     }
@@ -241,7 +245,7 @@ impl PollSchedule {
         };
         match next {
             Wait::None => {}
-            Wait::Linger => sleep(LINGER).await,
+            Wait::Linger(time) => sleep(time).await,
             Wait::Idle(interval) => tokio::select! {
                 _ = timeout(interval, wakeup.notified()) => {}
                 () = self.batch_finished.notified(), if has_blocked => {}

@@ -32,6 +32,10 @@ impl Bulkhead {
         }
     }
 
+    pub fn total_limit(&self) -> usize {
+        self.total_limit
+    }
+
     /// Returns a bulkhead with the same limits, which shares no permits with this one.
     pub fn of_same_size(&self) -> Self {
         Self::new(self.total_limit, self.retry_limit)

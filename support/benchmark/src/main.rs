@@ -111,6 +111,8 @@ enum Part {
     Consumer,
     /// Placed to paid, versus GROUP_COMMIT=off
     Loop,
+    /// The same, the database 2 ms away
+    Distance,
     /// The same through PgBouncer
     Pooler,
     /// POST to paid, at a steady rate
@@ -322,6 +324,7 @@ async fn measure(part: Part, bench: &mut Bench) -> anyhow::Result<()> {
         Part::CdcBacklog => cdc::backlog(bench).await,
         Part::Consumer => consumer::consumer(bench).await,
         Part::Loop => orders::end_to_end(bench).await,
+        Part::Distance => orders::at_a_distance(bench).await,
         Part::Pooler => orders::through_pooler(bench).await,
         Part::Latency => orders::latency(bench).await,
         Part::Backlog => orders::backlog(bench).await,

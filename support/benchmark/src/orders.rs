@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use sqlx::{Connection, PgConnection};
 use test_support::{Nats, Pooler, Proxy};
 use tokio::time::sleep;
+use uuid::Uuid;
 
 use crate::http::http_throughput;
 use crate::load::Percentiles;
@@ -32,6 +33,73 @@ pub async fn end_to_end(bench: &mut Bench) -> anyhow::Result<()> {
         .row("orders paid, sustained", "orders/s", rate)
         .baseline(baseline);
     Ok(())
+}
+
+/// The same with the database in another zone. The baseline is a database on the same machine.
+pub async fn at_a_distance(bench: &mut Bench) -> anyhow::Result<()> {
+    let mut distant = DistantPair::start(bench, Proxy::BETWEEN_ZONES).await?;
+    let near = Pair::start(bench, &[]).await?;
+    let duration = bench.load_duration;
+    let (rate, baseline) = bench
+        .alternate(
+            async || sustained_rate(&distant.pair, duration).await,
+            async || sustained_rate(&near, duration).await,
+        )
+        .await?;
+    bench
+        .row("orders paid, sustained", "orders/s", rate)
+        .baseline(baseline);
+    let (_, round_trip) = distant.beside_pings(10, duration / 4).await?;
+    bench.row("one round trip", "ms", round_trip);
+    Ok(())
+}
+
+/// A pair that reaches its databases through proxies with a delay.
+struct DistantPair {
+    pair: Pair,
+    /// Takes the same way as the connections of order-service.
+    connection: PgConnection,
+    _proxies: Vec<(String, Proxy)>,
+}
+
+impl DistantPair {
+    async fn start(bench: &Bench, delay: Duration) -> anyhow::Result<Self> {
+        let mut proxies = Vec::new();
+        let through_proxy = async |url: &str| {
+            let (url, proxy) = Proxy::of(url).await?;
+            proxy.delay(delay);
+            proxies.push((url.clone(), proxy));
+            Ok(url)
+        };
+        Ok(Self {
+            pair: Pair::start_on(bench, bench.nats().await?, &[], through_proxy).await?,
+            connection: PgConnection::connect(&proxies[0].0).await?,
+            _proxies: proxies,
+        })
+    }
+
+    /// Pays `rate` orders a second. Returns them, and the median round trip in milliseconds.
+    async fn beside_pings(
+        &mut self,
+        rate: u64,
+        duration: Duration,
+    ) -> anyhow::Result<(Vec<Uuid>, f64)> {
+        let mut round_trips = Vec::new();
+        let ping = async {
+            loop {
+                let started_at = Instant::now();
+                if let Err(error) = self.connection.ping().await {
+                    break error;
+                }
+                round_trips.push(started_at.elapsed().as_secs_f64() * 1e3);
+            }
+        };
+        let orders = tokio::select! {
+            orders = self.pair.pay(rate, duration) => orders?,
+            error = ping => return Err(error.into()),
+        };
+        Ok((orders, Percentiles::of(round_trips).p50))
+    }
 }
 
 /// The same through PgBouncer in transaction mode. The baseline is a direct connection.
@@ -129,41 +197,20 @@ pub async fn three_brokers(bench: &mut Bench) -> anyhow::Result<()> {
 
 /// The baseline is one round trip.
 pub async fn remote_database(bench: &mut Bench) -> anyhow::Result<()> {
-    let mut proxies = Vec::new();
-    let through_proxy = async |url: &str| {
-        let (url, proxy) = Proxy::of(url).await?;
-        proxy.delay(NETWORK_DELAY);
-        proxies.push((url.clone(), proxy));
-        Ok(url)
-    };
-    let pair = Pair::start_on(bench, bench.nats().await?, &[], through_proxy).await?;
-    let mut connection = PgConnection::connect(&proxies[0].0).await?;
+    let mut distant = DistantPair::start(bench, NETWORK_DELAY).await?;
     for rate in [10, 1] {
-        let mut round_trips = Vec::new();
-        let ping = async {
-            loop {
-                let started_at = Instant::now();
-                if let Err(error) = connection.ping().await {
-                    break error;
-                }
-                round_trips.push(started_at.elapsed().as_secs_f64() * 1e3);
-            }
-        };
-        let orders = tokio::select! {
-            orders = pair.pay(rate, bench.load_duration) => orders?,
-            error = ping => return Err(error.into()),
-        };
-        let latency = pair.placed_to_paid(&orders).await?;
+        let (orders, round_trip) = distant.beside_pings(rate, bench.load_duration).await?;
+        let latency = distant.pair.placed_to_paid(&orders).await?;
         bench
             .row(
                 &format!("placed to paid p50 at {rate}/s"),
                 "ms",
                 latency.p50,
             )
-            .baseline(Percentiles::of(round_trips).p50)
+            .baseline(round_trip)
             .at_most(20.0);
     }
-    bench.memory(pair.peak_megabytes().await);
+    bench.memory(distant.pair.peak_megabytes().await);
     Ok(())
 }
 

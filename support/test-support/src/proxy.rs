@@ -41,6 +41,10 @@ struct Faults {
 }
 
 impl Proxy {
+    /// The [delay](Self::delay) that gives a round trip of about 2 ms, as between two zones. Tokio's
+    /// timer rounds it up to the next millisecond.
+    pub const BETWEEN_ZONES: Duration = Duration::from_micros(1);
+
     /// A proxy of the server that listens, now or later, on this port of 127.0.0.1.
     pub async fn start(server_port: u16) -> io::Result<Self> {
         Self::to(([127, 0, 0, 1], server_port).into())
