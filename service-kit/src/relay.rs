@@ -129,7 +129,13 @@ async fn run(config: Config) -> Result<ExitCode, StartError> {
     let broker = Arc::new(OnceLock::new());
     process.serve_admin(
         bind("ADMIN_ADDR", config.admin_addr).await?,
-        admin(Program::Relay, process.health(), db.clone(), broker.clone()),
+        admin(
+            Program::Relay,
+            process.health(),
+            db.clone(),
+            db.clone(),
+            broker.clone(),
+        ),
     );
     let find_stream = || {
         with_db_timeout(async {

@@ -65,7 +65,7 @@ impl AppState {
             outbox: pools
                 .outbox(service.transaction_settings)
                 .with_telemetry(process.health(), trace_link())
-                .with_connection_limit(pools.limits.writes),
+                .for_requests(pools.limits.writes, config.database.database_lock_timeout),
             tasks: WriteTasks {
                 tracker: process.writes(),
                 limit: LoadShed::new(pools.limits.writes),
@@ -400,7 +400,7 @@ impl Service {
         let state = AppState::new(&self, &pools, &process, &config);
 
         // The servers start first, so that the health routes can say what the next steps wait for.
-        let admin = serve_admin(&process, &config, &state, &broker).await?;
+        let admin = serve_admin(&process, &config, &pools, &broker).await?;
         self.serve_api(&mut process, &config, &pools, &state, admin)
             .await?;
 
@@ -484,7 +484,11 @@ impl Service {
 
         process.health().fail(PROBE, "has not passed yet");
         let probe = Arc::clone(&self.probe);
-        let state = state.clone();
+        // Behind the requests' limit, the probe would fail whenever their connections are all busy.
+        let state = AppState {
+            outbox: state.outbox.with_connection_limit(1),
+            ..state.clone()
+        };
         let probe = move || probe(state.clone());
         process.supervise_loop("probe", probe_loop(probe, pools.clone(), process.health()));
         Ok(())
@@ -521,11 +525,17 @@ impl Service {
 async fn serve_admin(
     process: &Supervisor,
     config: &ServiceConfig,
-    state: &AppState,
+    pools: &Pools,
     broker: &Broker,
 ) -> Result<Router, StartError> {
     let broker = Arc::new(broker.clone().into());
-    let routes = admin(Program::Service, process.health(), state.db.clone(), broker);
+    let routes = admin(
+        Program::Service,
+        process.health(),
+        pools.shared.clone(),
+        pools.background.clone(),
+        broker,
+    );
     process.serve_admin(bind("ADMIN_ADDR", config.admin_addr).await?, routes.clone());
     Ok(routes)
 }

@@ -6,7 +6,8 @@
 
 use std::error::Error;
 
-use sqlx::postgres::PgDatabaseError;
+use sqlx::error::DatabaseError;
+use sqlx::postgres::{PgDatabaseError, PgSeverity};
 
 use super::WriteRefusal;
 
@@ -97,18 +98,24 @@ impl DbErrorClass {
 /// Returns true if the application or the database has refused some of a transaction's work, so that
 /// nothing has committed and the rest of the work may succeed without that part.
 pub(crate) fn is_refusal(error: &(dyn Error + 'static)) -> bool {
-    // query_canceled, which is also the code of `statement_timeout`.
-    let is_timeout = find(error)
-        .and_then(sqlx::Error::as_database_error)
-        .is_some_and(|error| error.code().as_deref() == Some("57014"));
     match DbErrorClass::of(error) {
         Some(DbErrorClass::Unavailable) => false,
         // Only lost changes concern a single aggregate.
         Some(DbErrorClass::WriteBarrier) => {
             matches!(find(error), Some(WriteRefusal::LostChanges(_)))
         }
-        _ => !is_timeout,
+        _ => server_error(error).is_none_or(|error| error.severity() == PgSeverity::Error),
     }
+}
+
+/// Returns true if a `COMMIT` with this error has certainly rolled back. A `FATAL` error proves
+/// nothing, because a pooler sends one when it loses its server, even after the commit.
+pub(crate) fn is_rollback(error: &sqlx::Error) -> bool {
+    server_error(error).is_some_and(|error| error.severity() == PgSeverity::Error)
+}
+
+pub(crate) fn is_lock_timeout(error: &(dyn Error + 'static)) -> bool {
+    server_error(error).is_some_and(|error| error.code() == "55P03")
 }
 
 /// Returns true if a migration has changed the result type of a prepared statement. Such a
@@ -117,12 +124,13 @@ pub(crate) fn is_refusal(error: &(dyn Error + 'static)) -> bool {
 /// The SQLSTATE is only the general `feature_not_supported`, so we recognise the error by the
 /// server routine that raised it, as PostgreSQL's JDBC driver does.
 pub(crate) fn is_stale_plan(error: &(dyn Error + 'static)) -> bool {
-    let Some(sqlx::Error::Database(error)) = find(error) else {
-        return false;
-    };
-    error
-        .try_downcast_ref::<PgDatabaseError>()
-        .is_some_and(|error| error.routine() == Some("RevalidateCachedQuery"))
+    server_error(error).is_some_and(|error| error.routine() == Some("RevalidateCachedQuery"))
+}
+
+/// Returns the server's error among the sources of `error`. It is there even if
+/// `#[error(transparent)]` has left the `sqlx::Error` out.
+fn server_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a PgDatabaseError> {
+    find::<Box<dyn DatabaseError>>(error)?.try_downcast_ref()
 }
 
 /// Returns the first `E` among `error` and its sources.

@@ -26,7 +26,7 @@ use sqlx::{PgPool, PgTransaction, Postgres};
 use tokio::time::timeout;
 
 pub use self::error_class::DbErrorClass;
-pub(crate) use self::error_class::{is_refusal, is_stale_plan};
+pub(crate) use self::error_class::{is_lock_timeout, is_refusal, is_rollback, is_stale_plan};
 pub use self::live_connection::{ConnectionFailure, on_live_connection};
 pub use self::migrate::{
     check_migrations, ensure_migrated, migrations, run_library_migrations, run_migrations,
@@ -46,21 +46,21 @@ const DB_TIMEOUT: Duration = Duration::from_secs(35);
 /// that PostgreSQL ends a statement that hangs before we give up on it.
 pub(crate) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Returns SQL that lowers `statement_timeout` to `limit` for the rest of the transaction. A shorter
+/// Returns SQL that lowers the timeout `setting` to `limit` for the rest of the transaction. A shorter
 /// timeout of the application stays.
 ///
-/// We need this wherever we give up on the application's SQL, because dropping a future does not
-/// stop its statement:
+/// We need a `statement_timeout` wherever we give up on the application's SQL, because dropping a
+/// future does not stop its statement:
 ///
 /// 1. A handler's statement hangs, so the consumer drops the handler's future and parks the event.
 /// 2. The statement runs on, and keeps its locks and its place in the pool.
 /// 3. After ten such events, the application's requests get no connection.
-pub(crate) fn statement_timeout_sql(limit: Duration) -> String {
+pub(crate) fn lower_timeout_sql(setting: &str, limit: Duration) -> String {
     let millis = limit.as_millis();
     // The value 0 means that there is no timeout.
     format!(
-        "SELECT set_config('statement_timeout', '{millis}', true)
-         WHERE current_setting('statement_timeout')::interval NOT BETWEEN '1ms' AND '{millis}ms'; "
+        "SELECT set_config('{setting}', '{millis}', true)
+         WHERE current_setting('{setting}')::interval NOT BETWEEN '1ms' AND '{millis}ms'; "
     )
 }
 

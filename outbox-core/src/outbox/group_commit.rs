@@ -4,20 +4,34 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tracing::{Instrument, Span};
 
+use super::lock_retries::LockRetries;
+use super::progress::Progress;
 use super::{Error, Outbox};
 use crate::db::batcher::{BatchError, Batcher};
-use crate::db::{is_refusal, with_db_timeout};
+use crate::db::{is_lock_timeout, is_refusal, lower_timeout_sql, with_db_timeout};
 use crate::telemetry::health::error_chain;
 
-/// If somebody holds a lock that one request needs, the whole group would wait for it. With this
-/// limit the group fails instead, and only that request goes on waiting, in its own transaction.
-const GROUP_LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '100ms'; ";
+/// A group that has not reached its commit after this time rolls back, so that one slow request does
+/// not hold the others up.
+const GROUP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// - If somebody holds a lock that one request needs, the whole group would wait for it.
+/// - A statement would run on after `GROUP_TIMEOUT`, and keep its locks. Its own timeout is a little
+///   longer, or a function that ignores an error in a savepoint could commit without that step.
+/// - A process that freezes would keep the locks of all its requests.
+const GROUP_SETTINGS: &str = "SET LOCAL lock_timeout = '100ms'; SET LOCAL statement_timeout = '1100ms'; \
+                              SET LOCAL idle_in_transaction_session_timeout = '3s'; ";
+
+/// The lock timeouts of a request that runs alone, and can be tried again. The first is very short,
+/// because a hundred such requests may be queueing for the connections.
+const FIRST_LOCK_TIMEOUT: Duration = Duration::from_millis(25);
+const RETRY_LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Gathers concurrent requests into groups, and runs your function once for each group, so that the
 /// requests pay for one commit.
@@ -28,24 +42,33 @@ const GROUP_LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '100ms'; ";
 ///
 /// # If a group fails
 ///
-/// If your function returns an error of its own or panics, or if the database refuses a statement or
-/// the commit, the function runs again for each request alone. So a plain `return Err(OutOfStock)`
-/// refuses only the requests that get that error alone too. For the same reason, change nothing
-/// outside the transaction.
+/// The function runs again for each request alone if it returns an error of its own or panics, if the
+/// database refuses a statement or the commit, if the group waits 100 ms for a lock, or if it has not
+/// reached its commit after a second. So a plain `return Err(OutOfStock)` refuses only the requests
+/// that get that error alone too. For the same reason, change nothing outside the transaction.
 ///
-/// Nothing runs again after an I/O error, a timeout or an outage, because the group may have
-/// committed, or more transactions would only add to the load. Each request of the group then gets
-/// [`Error::Group`]. Keep the database's error as the `source` of yours, so that the library can
-/// recognise these cases.
+/// Nothing runs again if the group may have committed, or in an outage, when more transactions would
+/// only add to the load. Each request of the group then gets [`Error::Group`].
+///
+/// # If a request needs a lock
+///
+/// With a handle from [`Outbox::for_requests`], such as that of service-kit, a request does not wait
+/// on its connection. It rolls back after at most 100 ms, and your function runs again after a pause,
+/// until the handle's lock timeout has passed. While many requests wait, further ones give up after
+/// three seconds. With any other handle, a request that runs alone waits like any transaction.
+///
+/// Keep the database's error as the `source` of yours, so that the library can recognise an outage
+/// and a lock timeout.
 ///
 /// # What a group shares
 ///
 /// A setting such as a tenant's would hold for the whole group, so use none. The log lines and spans of a
 /// group belong to none of its requests.
 ///
-/// Begin your transaction on the `Outbox` that your function gets. A group then waits at most 100 ms for
-/// a lock, while a request that runs alone waits as long as any other transaction, and no group is
-/// repeated after its commit. A statement straight on the pool has neither protection.
+/// Begin your transaction on the `Outbox` that your function gets. A statement straight on the pool has
+/// none of these time limits, and is repeated if your function fails after it. PostgreSQL applies no
+/// time limit to a commit either, so end your function with `SET CONSTRAINTS its_name IMMEDIATE` if a
+/// deferred trigger can be slow.
 ///
 /// # Examples
 ///
@@ -90,6 +113,8 @@ type Groups<T, R, E> = Batcher<(T, Span), Reply<T, R>, E>;
 struct Writer<T, R, E> {
     outbox: Outbox,
     write: Write<T, R, E>,
+    /// `None` unless the outbox is a handle for requests.
+    retries: Option<LockRetries>,
 }
 
 type Write<T, R, E> = for<'a> fn(&'a Outbox, &'a [T]) -> BoxFuture<'a, Result<Vec<R>, E>>;
@@ -101,6 +126,13 @@ enum Reply<T, R> {
     RepeatAlone(T),
 }
 
+/// How a run of the application's function has failed.
+enum Failure<E> {
+    /// Nothing has committed, and another run may succeed.
+    Repeatable(E),
+    Final(E),
+}
+
 impl<T, R, E> GroupCommit<T, R, E>
 where
     T: Send + Sync + 'static,
@@ -110,7 +142,12 @@ where
     /// Spawns the task that gathers the requests for `write`. Dropping the value cancels that task and
     /// its running groups.
     pub fn new(outbox: Outbox, write: Write<T, R, E>) -> Self {
-        let writer = Arc::new(Writer { outbox, write });
+        let retries = outbox.lock_waits.as_deref().map(LockRetries::new);
+        let writer = Arc::new(Writer {
+            outbox,
+            write,
+            retries,
+        });
         let shared = Arc::clone(&writer);
         let batcher = Batcher::spawn(move |requests| Arc::clone(&shared).write_group(requests));
         Self {
@@ -148,47 +185,97 @@ where
 }
 
 impl<T, R, E: StdError + From<Error> + 'static> Writer<T, R, E> {
-    async fn write_group(
-        self: Arc<Self>,
-        mut group: Vec<(T, Span)>,
-    ) -> Result<Vec<Reply<T, R>>, E> {
-        if group.len() == 1 {
-            let (request, span) = group.swap_remove(0);
-            let result = self.write_alone(request).instrument(span).await?;
-            return Ok(vec![Reply::Done(result)]);
-        }
-        let requests: Vec<T> = group.into_iter().map(|(request, _)| request).collect();
-        let has_committed = Arc::new(AtomicBool::new(false));
-        let outbox = Outbox {
-            settings: format!("{}{GROUP_LOCK_TIMEOUT}", self.outbox.settings).into(),
-            has_committed: Some(Arc::clone(&has_committed)),
-            ..self.outbox.clone()
+    async fn write_group(self: Arc<Self>, group: Vec<(T, Span)>) -> Result<Vec<Reply<T, R>>, E> {
+        let (requests, mut spans): (Vec<T>, Vec<Span>) = group.into_iter().unzip();
+        let result = match &requests[..] {
+            // The retries are left to the caller's task, where they hold up no group.
+            [request] => {
+                let run = self.run_alone(request, FIRST_LOCK_TIMEOUT);
+                let result = run.instrument(spans.swap_remove(0)).await;
+                result.map(|result| vec![result])
+            }
+            requests => self.run_group(requests).await,
         };
-        let result = AssertUnwindSafe(self.run(&outbox, &requests));
-        let error = match result.catch_unwind().await {
-            Ok(Ok(results)) => return Ok(results.into_iter().map(Reply::Done).collect()),
-            Ok(Err(error)) => error,
-            Err(_panic) => Error::Group(Box::new(BatchError::<Error>::Panicked)).into(),
+        match result {
+            Ok(results) => Ok(results.into_iter().map(Reply::Done).collect()),
+            Err(Failure::Final(error)) => Err(error),
+            Err(Failure::Repeatable(error)) => {
+                tracing::debug!(
+                    error = error_chain(&error),
+                    "a group has failed; each of its requests gets its own transaction"
+                );
+                Ok(requests.into_iter().map(Reply::RepeatAlone).collect())
+            }
+        }
+    }
+
+    /// Runs the function for one request, and again after each lock timeout.
+    async fn write_alone(&self, request: T) -> Result<R, E> {
+        let mut waiter = self.retries.as_ref().map(LockRetries::waiter);
+        let mut lock_timeout = FIRST_LOCK_TIMEOUT;
+        loop {
+            let error = match self.run_alone(&request, lock_timeout).await {
+                Ok(result) => return Ok(result),
+                Err(Failure::Final(error)) => return Err(error),
+                Err(Failure::Repeatable(error)) => error,
+            };
+            let Some(waiter) = &mut waiter else {
+                return Err(error);
+            };
+            waiter.wait_for_turn().await.map_err(|_elapsed| error)?;
+            lock_timeout = RETRY_LOCK_TIMEOUT;
+        }
+    }
+
+    async fn run_group(&self, requests: &[T]) -> Result<Vec<R>, Failure<E>> {
+        let progress = Progress::default();
+        let run = AssertUnwindSafe(self.run(requests, GROUP_SETTINGS, &progress));
+        let error = tokio::select! {
+            biased;
+            () = progress.overdue(GROUP_TIMEOUT) => Error::Group("it is too slow".into()).into(),
+            result = run.catch_unwind() => match result {
+                Ok(Ok(results)) => return Ok(results),
+                Ok(Err(error)) => error,
+                Err(_panic) => Error::Group(Box::new(BatchError::<Error>::Panicked)).into(),
+            },
         };
         // If the function has failed after its commit, a repeat would apply each request twice.
-        if has_committed.load(Ordering::Relaxed) || !is_refusal(&error) {
-            return Err(error);
+        if progress.may_have_committed() || !is_refusal(&error) {
+            return Err(Failure::Final(error));
         }
-        tracing::debug!(
-            error = error_chain(&error),
-            "a group has failed; each of its requests gets its own transaction"
-        );
-        Ok(requests.into_iter().map(Reply::RepeatAlone).collect())
+        Err(Failure::Repeatable(error))
     }
 
-    async fn write_alone(&self, request: T) -> Result<R, E> {
-        let mut results = self.run(&self.outbox, &[request]).await?;
-        assert_eq!(results.len(), 1, "each request needs one result");
-        Ok(results.swap_remove(0))
+    async fn run_alone(&self, request: &T, lock_timeout: Duration) -> Result<R, Failure<E>> {
+        let progress = Progress::default();
+        let can_retry = self.retries.is_some();
+        let settings = can_retry.then(|| lower_timeout_sql("lock_timeout", lock_timeout));
+        let settings = settings.unwrap_or_default();
+        match self
+            .run(std::slice::from_ref(request), &settings, &progress)
+            .await
+        {
+            Ok(mut results) => {
+                assert_eq!(results.len(), 1, "each request needs one result");
+                Ok(results.swap_remove(0))
+            }
+            Err(error)
+                if can_retry && is_lock_timeout(&error) && !progress.may_have_committed() =>
+            {
+                Err(Failure::Repeatable(error))
+            }
+            Err(error) => Err(Failure::Final(error)),
+        }
     }
 
-    async fn run(&self, outbox: &Outbox, requests: &[T]) -> Result<Vec<R>, E> {
-        let write = (self.write)(outbox, requests);
+    async fn run(&self, requests: &[T], settings: &str, progress: &Progress) -> Result<Vec<R>, E> {
+        let outbox = Outbox {
+            settings: format!("{}{settings}", self.outbox.settings).into(),
+            lock_waits: None,
+            progress: Some(progress.clone()),
+            ..self.outbox.clone()
+        };
+        let write = (self.write)(&outbox, requests);
         with_db_timeout(write.map(Ok::<_, Error>)).await?
     }
 }

@@ -12,13 +12,15 @@ pub(crate) mod derived;
 mod error;
 pub(crate) mod group_commit;
 pub(crate) mod json;
+mod lock_retries;
+mod lock_waits;
+mod progress;
 pub(crate) mod states;
 
 use std::collections::HashSet;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
@@ -32,11 +34,13 @@ use uuid::Uuid;
 pub use self::error::Error;
 use crate::crash_point;
 use crate::db::begin::begin_with;
-use crate::db::{WriteRefusal, column, on_live_connection, statement_timeout_sql, with_db_timeout};
+use crate::db::{WriteRefusal, column, lower_timeout_sql, on_live_connection, with_db_timeout};
 use crate::event::{AggregateId, DomainEvent, EventContext};
 use crate::nats::wire::{check_extensions, is_event_type};
 use crate::outbox::admission::Admission;
 use crate::outbox::barrier::Writer;
+use crate::outbox::lock_waits::{LockWait, LockWaits};
+use crate::outbox::progress::Progress;
 use crate::telemetry::health::Health;
 use crate::telemetry::metric;
 use crate::telemetry::trace::TraceLink;
@@ -91,8 +95,10 @@ pub struct Outbox {
     waiters: Arc<Semaphore>,
     /// The `SET LOCAL` statements that are sent at the start of each transaction.
     settings: Arc<str>,
-    /// In the handle that a group gets, each commit sets this flag: see `group_commit`.
-    has_committed: Option<Arc<AtomicBool>>,
+    /// Set in a handle for requests.
+    lock_waits: Option<Arc<LockWaits>>,
+    /// Set in the handle that the function of a `GroupCommit` gets.
+    progress: Option<Progress>,
     /// Wakes the relay after each commit that has appended an event.
     pub(crate) wakeup: Wakeup,
     /// Wakes the dispatcher of timeouts after each commit that has scheduled a timeout.
@@ -108,12 +114,15 @@ impl Outbox {
     /// Returns a handle that uses your application's own pool. The database must have the outbox's
     /// tables, which [`migrate`](crate::migrate) creates.
     pub fn new(db: PgPool) -> Self {
+        // The application uses the pool too, so at most ten connections count for the handlers.
+        let connections = db.options().get_max_connections().min(10);
         Self {
-            single_event_connections: single_event_connections(db.options().get_max_connections()),
+            single_event_connections: single_event_connections(connections),
             transactions: Arc::new(Semaphore::new(Semaphore::MAX_PERMITS)),
             waiters: Arc::new(Semaphore::new(barrier::MAX_WAITERS)),
             settings: Arc::default(),
-            has_committed: None,
+            lock_waits: None,
+            progress: None,
             db,
             wakeup: Wakeup::default(),
             wake_dispatcher: Wakeup::default(),
@@ -144,7 +153,24 @@ impl Outbox {
         Self {
             single_event_connections: single_event_connections(connections),
             transactions: Arc::new(Semaphore::new(connections as usize)),
+            lock_waits: None,
             ..self.clone()
+        }
+    }
+
+    /// Returns a handle for your requests, with which a lock delays only the requests that need it.
+    /// The handle has a [connection limit](Self::with_connection_limit), and `lock_timeout` is the
+    /// value that your connections have for PostgreSQL's setting of that name.
+    ///
+    /// A transaction waits that long for a lock only while half of the connections are free, and
+    /// otherwise for 500 ms. After a lock timeout, the next transactions wait as little as 20 ms, and
+    /// get a further 100 ms with each second in which no lock times out. A request in a
+    /// [`GroupCommit`](crate::GroupCommit) does not fail then, but is tried again.
+    #[must_use]
+    pub fn for_requests(&self, connections: u32, lock_timeout: Duration) -> Self {
+        Self {
+            lock_waits: Some(Arc::new(LockWaits::new(connections as usize, lock_timeout))),
+            ..self.with_connection_limit(connections)
         }
     }
 
@@ -236,13 +262,23 @@ impl Outbox {
         let Ok(Ok(permit)) = permit.await else {
             return Err(WriteRefusal::Busy.into());
         };
-        let sql = || format!("{}{}", self.settings, writer.begin_sql());
+        let free = self.transactions.available_permits();
+        let lock_wait = self.lock_waits.as_ref().map(|waits| waits.choose(free));
+        let lock_timeout = lock_wait.as_ref().and_then(LockWait::shortened);
+        let lock_timeout = lock_timeout.map(|limit| lower_timeout_sql("lock_timeout", limit));
+        let lock_timeout = lock_timeout.unwrap_or_default();
+        let sql = || format!("{}{lock_timeout}{}", self.settings, writer.begin_sql());
         let begin = || with_db_timeout(begin_with(&self.db, sql()));
+        let inner = on_live_connection(&self.db, begin).await?;
+        if let Some(progress) = &self.progress {
+            progress.note_begin();
+        }
         Ok(Transaction {
-            inner: on_live_connection(&self.db, begin).await?,
+            inner,
             writer,
+            lock_wait,
             _permit: permit,
-            has_committed: self.has_committed.clone(),
+            progress: self.progress.clone(),
             context: None,
             events: Vec::new(),
             has_scheduled: false,
@@ -254,17 +290,16 @@ impl Outbox {
     }
 }
 
-/// Returns the limit on transactions of a single event, for a pool of this size.
+/// Returns the limit on transactions of a single event, for this number of connections.
 ///
 /// One connection stays free for lookups and shared commits, and retries may use only half of the
-/// connections, so that first attempts always find room. The application uses the pool too, so at
-/// most ten connections count. A pool of ten or more thus allows nine such transactions, of which
-/// five may be retries.
+/// connections, so that first attempts always find room. Ten connections thus allow nine such
+/// transactions, of which five may be retries.
 ///
 /// With only two connections, none stays free. Otherwise each retry that waits for a lock would hold
 /// the only connection on which a first attempt can commit alone.
 fn single_event_connections(connections: u32) -> Bulkhead {
-    let connections = connections.clamp(1, 10) as usize;
+    let connections = connections.max(1) as usize;
     let retries = connections / 2;
     Bulkhead::new((connections - 1).max(retries + 1), retries)
 }
@@ -325,8 +360,10 @@ fn single_event_connections(connections: u32) -> Bulkhead {
 pub struct Transaction {
     inner: PgTransaction<'static>,
     writer: Writer,
+    /// Dropped before the permit, so that the next transaction learns of a lock timeout.
+    lock_wait: Option<LockWait>,
     _permit: OwnedSemaphorePermit,
-    has_committed: Option<Arc<AtomicBool>>,
+    progress: Option<Progress>,
     pub(crate) context: Option<EventContext>,
     /// The appended events. They stay in memory until the commit, so that one statement can insert
     /// them all.
@@ -443,7 +480,7 @@ impl Transaction {
     /// batch asks for this with each of its events, and pays only one round trip.
     pub(crate) async fn limit_statements(&mut self, limit: Duration) -> sqlx::Result<()> {
         if limit < self.statement_limit {
-            let sql = AssertSqlSafe(statement_timeout_sql(limit));
+            let sql = AssertSqlSafe(lower_timeout_sql("statement_timeout", limit));
             self.inner.execute(sql).await?;
             self.statement_limit = limit;
             self.limit_checked_at = Instant::now();
@@ -483,9 +520,12 @@ impl Transaction {
         }
         insert(&mut self.inner, &self.events).await?;
         crash_point!("outbox.after_append");
-        self.inner.commit().await?;
-        if let Some(has_committed) = &self.has_committed {
-            has_committed.store(true, Ordering::Relaxed);
+        if let Some(lock_wait) = &mut self.lock_wait {
+            lock_wait.succeed();
+        }
+        match &self.progress {
+            Some(progress) => progress.commit(self.inner.commit()).await?,
+            None => self.inner.commit().await?,
         }
         crash_point!("outbox.after_commit");
         if !self.events.is_empty() {

@@ -7,14 +7,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join_all, select_all};
 use futures::{FutureExt, poll};
 use outbox_core::{Error, EventContext, GroupCommit, Outbox, column};
 use serde_json::json;
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{ConnectOptions, PgPool};
-use test_support::things::{TestOutbox, ThingHappened, context, run};
-use test_support::{Proxy, await_rows};
+use test_support::things::{TestOutbox, ThingHappened, WAIT_TIMEOUT, context, run};
+use test_support::{Proxy, await_rows, eventually};
+use tokio::time::timeout;
 
 /// The name of a thing to store, which also chooses how its request misbehaves, and a counter of the
 /// runs that have had the request.
@@ -37,6 +38,9 @@ async fn store(outbox: &Outbox, requests: &[Request]) -> Result<Vec<String>, Thi
     let insert = sqlx::query("INSERT INTO things SELECT unnest($1::text[])").bind(&names);
     insert.execute(&mut *tx).await.map_err(Error::from)?;
     assert!(!names.contains(&"panics"), "a bug");
+    if names.contains(&"hangs") {
+        std::future::pending::<()>().await;
+    }
     if names.contains(&"refused") {
         return Err(ThingError::OutOfStock);
     }
@@ -44,10 +48,19 @@ async fn store(outbox: &Outbox, requests: &[Request]) -> Result<Vec<String>, Thi
         tx.with_context(&EventContext::new(*name));
         tx.append(name, 1, &ThingHappened(json!({})))?;
     }
-    tx.commit().await?;
+    let committed = tx.commit().await;
+    if names.contains(&"hides-its-error") && committed.is_err() {
+        return Err(ThingError::OutOfStock);
+    }
+    committed?;
     assert!(!names.contains(&"panics-late"), "a bug");
     if names.contains(&"fails-late") {
         return Err(ThingError::OutOfStock);
+    }
+    if names.contains(&"locks-late") {
+        let mut tx = outbox.begin_new(&context()).await?;
+        let lock = sqlx::query("LOCK releases").execute(&mut *tx);
+        lock.await.map_err(Error::from)?;
     }
     Ok(column(&names, |name| name.to_uppercase()))
 }
@@ -59,11 +72,19 @@ const THINGS: &str = "
     BEGIN
         IF NEW.name = 'deferred' THEN RAISE check_violation; END IF;
         IF NEW.name = 'cancelled' THEN RAISE query_canceled; END IF;
+        IF NEW.name = 'fatal' THEN PERFORM pg_terminate_backend(pg_backend_pid()), pg_sleep(30); END IF;
         WHILE NEW.name = 'slow' AND NOT EXISTS (SELECT FROM releases) LOOP PERFORM pg_sleep(0.01); END LOOP;
         RETURN NULL;
     END $$;
     CREATE CONSTRAINT TRIGGER at_commit AFTER INSERT ON things INITIALLY DEFERRED
-    FOR EACH ROW EXECUTE FUNCTION at_commit()";
+    FOR EACH ROW EXECUTE FUNCTION at_commit();
+    CREATE FUNCTION slow_rule() RETURNS trigger LANGUAGE plpgsql AS $$
+    BEGIN
+        WHILE NOT EXISTS (SELECT FROM releases) LOOP PERFORM pg_sleep(0.01); END LOOP;
+        RETURN NULL;
+    END $$;
+    CREATE TRIGGER slow_rule AFTER INSERT ON things
+    FOR EACH ROW WHEN (NEW.name = 'slow-rule') EXECUTE FUNCTION slow_rule()";
 
 const NAMES: &str = "SELECT name FROM things ORDER BY name";
 const IS_SLEEPING: &str = "SELECT DISTINCT true FROM pg_stat_activity
@@ -76,7 +97,14 @@ struct Things {
 
 impl Things {
     fn new(db: &PgPool) -> Self {
-        let outbox = Outbox::new(db.clone());
+        Self::on(Outbox::new(db.clone()))
+    }
+
+    fn for_requests(db: &PgPool, connections: u32, lock_timeout: Duration) -> Self {
+        Self::on(Outbox::new(db.clone()).for_requests(connections, lock_timeout))
+    }
+
+    fn on(outbox: Outbox) -> Self {
         Self {
             group: GroupCommit::new(outbox, |outbox, requests| store(outbox, requests).boxed()),
             runs: Arc::default(),
@@ -128,7 +156,7 @@ async fn a_refused_request_fails_alone_and_with_its_own_error() {
 
     let own = things.submit_all(&["a", "refused", "b"]).await;
     assert_matches!(own[..], [Ok(_), Err(ThingError::OutOfStock), Ok(_)]);
-    for names in [["c", "invalid"], ["d", "deferred"]] {
+    for names in [["c", "invalid"], ["d", "deferred"], ["f", "cancelled"]] {
         let results = things.submit_all(&names).await;
         let is_right = matches!(
             results[..],
@@ -140,8 +168,8 @@ async fn a_refused_request_fails_alone_and_with_its_own_error() {
     let (healthy, panicked) = tokio::join!(things.submit("e"), panics);
     assert!(healthy.is_ok() && panicked.is_err(), "{healthy:?}");
 
-    await_rows(&db, NAMES, &["a", "b", "c", "d", "e"]).await;
-    await_rows(&db, "SELECT count(*) FROM outbox_events", &["5"]).await;
+    await_rows(&db, NAMES, &["a", "b", "c", "d", "e", "f"]).await;
+    await_rows(&db, "SELECT count(*) FROM outbox_events", &["6"]).await;
 }
 
 #[tokio::test]
@@ -162,6 +190,69 @@ async fn only_the_request_that_needs_a_lock_waits_for_it() {
     });
 
     assert_eq!(locked.unwrap(), "LOCKED");
+}
+
+#[tokio::test]
+async fn a_slow_request_holds_up_no_other() {
+    let db = database().await;
+    let things = Things::new(&db);
+    for (slow, others) in [("slow-rule", ["a", "b"]), ("hangs", ["c", "d"])] {
+        tokio::select! {
+            biased;
+            result = things.submit(slow) => panic!("{slow} has ended: {result:?}"),
+            results = things.submit_all(&others) => assert_matches!(results[..], [Ok(_), Ok(_)]),
+        }
+    }
+    await_rows(&db, NAMES, &["a", "b", "c", "d"]).await;
+}
+
+#[tokio::test]
+async fn a_request_waits_for_a_lock_without_a_connection() {
+    let db = database().await;
+    let things = Things::for_requests(&db, 1, Duration::from_mins(10));
+    let lock = db.begin_with("BEGIN; INSERT INTO things VALUES ('locked')");
+    let lock = lock.await.unwrap();
+
+    let (locked, ()) = tokio::join!(things.submit("locked"), async {
+        eventually(WAIT_TIMEOUT, "it is tried again", async || {
+            (things.runs() >= 4).then_some(()).ok_or(things.runs())
+        })
+        .await;
+        things.submit("free").await.unwrap();
+        lock.rollback().await.unwrap();
+    });
+
+    assert_eq!(locked.unwrap(), "LOCKED");
+}
+
+#[tokio::test]
+async fn a_request_gives_up_after_the_lock_timeout_or_if_too_many_wait() {
+    let db = database().await;
+    let lock = db.begin_with("BEGIN; INSERT INTO things VALUES ('locked')");
+    let _lock = lock.await.unwrap();
+
+    let things = Things::for_requests(&db, 1, Duration::from_millis(300));
+    let result = things.submit("locked").await;
+    assert!(is_transient(&result), "{result:?}");
+
+    // One connection has four places.
+    let things = Things::for_requests(&db, 1, Duration::from_mins(10));
+    let five = select_all(["locked"; 5].map(|name| things.submit(name).boxed()));
+    let (result, _, _) = timeout(WAIT_TIMEOUT, five).await.unwrap();
+    assert!(is_transient(&result), "{result:?}");
+}
+
+#[tokio::test]
+async fn a_request_that_meets_a_lock_after_its_commit_is_not_repeated() {
+    let db = database().await;
+    let things = Things::for_requests(&db, 2, Duration::from_mins(10));
+    let _lock = db.begin_with("BEGIN; TABLE releases").await.unwrap();
+
+    let result = timeout(WAIT_TIMEOUT, things.submit("locks-late")).await;
+
+    // A second run would have failed with a unique violation, which is not transient.
+    assert!(is_transient(result.as_ref().unwrap()), "{result:?}");
+    await_rows(&db, NAMES, &["locks-late"]).await;
 }
 
 #[tokio::test]
@@ -200,12 +291,12 @@ async fn a_group_whose_commit_gets_no_answer_is_not_repeated() {
 }
 
 #[tokio::test]
-async fn a_group_that_has_committed_or_timed_out_is_not_repeated() {
+async fn a_group_that_may_have_committed_is_not_repeated() {
     let db = database().await;
     for names in [
         ["a", "fails-late"],
         ["b", "panics-late"],
-        ["c", "cancelled"],
+        ["hides-its-error", "fatal"],
     ] {
         let things = Things::new(&db);
         for result in things.submit_all(&names).await {

@@ -25,6 +25,9 @@ const NEW_CONNECTION_AGE: Duration = Duration::from_secs(5);
 /// The size of the background pool. One connection claims while the other marks.
 const BACKGROUND_CONNECTIONS: u32 = 2;
 
+/// What writes and handlers together leave of the shared pool, for reads and the inbox's lookups.
+const SPARE_CONNECTIONS: u32 = 2;
+
 /// Planner settings for the pools that run only the library's statements, which are short index
 /// lookups. The pool for your requests and handlers keeps the settings of its role.
 const LIBRARY_PLANS: [(&str, &str); 2] = [("random_page_cost", "1.1"), ("jit", "off")];
@@ -40,11 +43,13 @@ pub struct DatabaseArgs {
     #[arg(long, env, hide_env_values = true)]
     pub database_url: String,
     /// Maximum number of database connections of one process. In a service, requests that write may
-    /// hold 40% of the connections, requests that read 20%, and event handlers 20%. So with 20
-    /// connections, four GET requests run at once, apart from routes that extract NoDatabase.
+    /// hold 40% of the connections, and requests that read 20%. So with 20 connections, four GET
+    /// requests run at once, apart from routes that extract NoDatabase. Event handlers may hold eight
+    /// of 20 connections, and 60% of any further ones.
     #[arg(long, env, default_value_t = 20, value_parser = clap::value_parser!(u32).range(4..))]
     pub database_pool: u32,
-    /// How long a statement waits for a lock before the statement fails.
+    /// How long a request waits for a lock before it gets 503. It waits less while other requests
+    /// need the connections.
     #[arg(long, env, default_value = "10s", value_parser = duration)]
     pub database_lock_timeout: Duration,
 }
@@ -64,7 +69,9 @@ pub struct Pools {
     settings: ConnectionSettings,
 }
 
-/// Bulkheads: a flood of requests cannot starve the handlers, nor blocked writes the reads.
+/// Bulkheads: a flood of requests cannot starve the handlers, nor blocked writes the reads. The limits
+/// add up to more than the pool, so that handlers can use the connections that requests leave idle.
+/// Any two kinds together still leave connections to the third.
 #[derive(Debug, Clone, Copy)]
 pub struct ConnectionLimits {
     pub reads: u32,
@@ -76,16 +83,17 @@ impl Pools {
     pub fn new(config: &DatabaseArgs, service: &str) -> Result<Self, StartError> {
         let settings = settings(config, service)?;
         let fifth = (config.database_pool / 5).max(1);
+        let shared = config.database_pool - BACKGROUND_CONNECTIONS;
+        let writes = config.database_pool - 3 * fifth;
         Ok(Self {
-            shared: pool(
-                config.database_pool - BACKGROUND_CONNECTIONS,
-                settings.clone(),
-            ),
+            shared: pool(shared, settings.clone()),
             background: pool(BACKGROUND_CONNECTIONS, settings.clone().with(LIBRARY_PLANS)),
             limits: ConnectionLimits {
                 reads: fifth,
-                writes: config.database_pool - 3 * fifth,
-                handlers: fifth,
+                writes,
+                handlers: (shared - writes)
+                    .saturating_sub(SPARE_CONNECTIONS)
+                    .max(fifth),
             },
             is_database_full: Arc::default(),
             settings,
@@ -138,6 +146,13 @@ fn pool(connections: u32, settings: ConnectionSettings) -> PgPool {
             }))
         });
     settings.pool(pool)
+}
+
+/// Returns true if all connections of `db` are in use. A health check then uses another pool, because
+/// an instance that is only busy must stay ready. Otherwise its load would move to the other instances,
+/// and make them unready too.
+pub(crate) fn is_busy(db: &PgPool) -> bool {
+    db.num_idle() == 0 && db.size() >= db.options().get_max_connections()
 }
 
 /// Returns false on a standby.

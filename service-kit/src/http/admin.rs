@@ -19,7 +19,7 @@ use serde_json::json;
 use sqlx::PgPool;
 use tokio::sync::Mutex;
 
-use crate::db::pool::is_writable;
+use crate::db::pool::{is_busy, is_writable};
 use crate::health::{CONNECTIONS, PROBE, REQUESTS, SIGNING_KEYS, START, STOP, WRONG_SETTINGS};
 use crate::http::middleware::NO_STORE;
 use crate::telemetry::metrics;
@@ -40,11 +40,13 @@ pub enum Program {
     Relay,
 }
 
-/// The admin routes. `broker` may be set later.
+/// The admin routes. They check the database through `db`, or through `spare_db` while `db` is busy.
+/// `broker` may be set later.
 pub fn admin(
     program: Program,
     health: Health,
     db: PgPool,
+    spare_db: PgPool,
     broker: Arc<OnceLock<Broker>>,
 ) -> Router {
     // A relay has the label `service` of its service. If the relay exported its readiness, it would
@@ -61,6 +63,7 @@ pub fn admin(
         .with_state(Admin {
             health,
             db,
+            spare_db,
             last_ping: Arc::default(),
             broker,
             metrics: metrics::handle(),
@@ -81,6 +84,7 @@ pub fn public_readiness(admin_routes: Router) -> Router {
 struct Admin {
     health: Health,
     db: PgPool,
+    spare_db: PgPool,
     last_ping: Arc<Mutex<Option<Ping>>>,
     broker: Arc<OnceLock<Broker>>,
     metrics: PrometheusHandle,
@@ -125,7 +129,12 @@ async fn ping_database(admin: &Admin) -> Option<String> {
     if let Some(ping) = last_ping.as_ref().filter(|ping| ping.ended_at > asked_at) {
         return ping.failure.clone();
     }
-    let ping = on_live_connection(&admin.db, || is_writable(&admin.db));
+    let db = if is_busy(&admin.db) {
+        &admin.spare_db
+    } else {
+        &admin.db
+    };
+    let ping = on_live_connection(db, || is_writable(db));
     let failure = match tokio::time::timeout(PING_TIMEOUT, ping).await {
         Ok(Ok(true)) => None,
         Ok(Ok(false)) => Some("takes no writes".to_owned()),
@@ -200,19 +209,39 @@ async fn render_metrics(State(admin): State<Admin>) -> impl IntoResponse {
 #[cfg(test)]
 mod tests {
     use futures::future::join_all;
+    use sqlx::postgres::PgPoolOptions;
+    use test_support::eventually;
+    use test_support::things::WAIT_TIMEOUT;
 
     use super::*;
 
-    #[tokio::test]
-    async fn a_flood_of_health_requests_takes_one_connection() {
+    async fn admin_with_connections(connections: u32) -> Admin {
         let url = test_support::new_database("health").await.unwrap();
-        let admin = Admin {
+        let db = PgPoolOptions::new().max_connections(connections);
+        Admin {
             health: Health::default(),
-            db: PgPool::connect_lazy(&url).unwrap(),
+            db: db.connect_lazy(&url).unwrap(),
+            spare_db: PgPool::connect_lazy(&url).unwrap(),
             last_ping: Arc::default(),
             broker: Arc::default(),
             metrics: metrics::handle(),
-        };
+        }
+    }
+
+    #[tokio::test]
+    async fn an_instance_whose_connections_are_all_busy_is_ready() {
+        let admin = admin_with_connections(1).await;
+        let _busy = admin.db.acquire().await.unwrap();
+        eventually(WAIT_TIMEOUT, "the instance is ready", async || {
+            let reasons = reasons(&admin).await;
+            reasons.is_empty().then_some(()).ok_or(reasons)
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn a_flood_of_health_requests_takes_one_connection() {
+        let admin = admin_with_connections(10).await;
         let responses = join_all((0..200).map(|_| reasons(&admin))).await;
         match admin.db.size() {
             // On a slow machine, the ping can time out before its connection is open.

@@ -9,11 +9,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use outbox_core::BoxError;
-use outbox_core::db::{DbErrorClass, on_live_connection, with_db_timeout};
+use outbox_core::db::{
+    DbErrorClass, PING_TIMEOUT, on_live_connection, with_db_timeout, with_timeout,
+};
 use outbox_core::recovery::SECOND_DATABASE;
 use outbox_core::telemetry::{Health, error_chain};
 
-use crate::db::pool::Pools;
+use crate::db::pool::{Pools, is_busy, is_writable};
 use crate::health::{CONNECTIONS, PROBE, REQUESTS, START};
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -45,6 +47,14 @@ async fn probe_once<F>(probe: &impl Fn() -> F, pools: &Pools, health: &Health) -
 where
     F: Future<Output = Result<(), BoxError>>,
 {
+    // The probe would get no connection, and would say nothing about the release or the database.
+    if is_busy(&pools.shared)
+        && let Ok(true) = with_timeout(PING_TIMEOUT, is_writable(&pools.background)).await
+    {
+        health.recover(CONNECTIONS);
+        health.recover(REQUESTS);
+        return false;
+    }
     let attempt = || {
         with_db_timeout(async {
             // The probe rolls back. This message makes a commit wait for the disk and for standbys,
@@ -157,6 +167,26 @@ mod tests {
             () = probe_loop(probe, pools, health.clone()) => panic!("the loop has ended"),
             () = is_noticed => {}
         }
+    }
+
+    #[tokio::test]
+    async fn requests_that_find_all_connections_busy_do_not_make_the_instance_unready() {
+        let config = DatabaseArgs {
+            database_pool: 4,
+            ..config().await
+        };
+        let pools = Pools::new(&config, "probed").unwrap();
+        let acquire = async || try_join_all((0..2).map(|_| pools.shared.acquire())).await;
+        let _busy = eventually(WAIT_TIMEOUT, "all connections are in use", acquire).await;
+        let health = Health::default();
+        health.report_failure(REQUESTS, "no connection is free", None);
+
+        eventually(WAIT_TIMEOUT, "the failure has ended", async || {
+            assert!(!probe_once(&|| async { Ok(()) }, &pools, &health).await);
+            let is_failing = health.is_failing(REQUESTS) || health.is_failing(CONNECTIONS);
+            (!is_failing).then_some(()).ok_or(())
+        })
+        .await;
     }
 
     #[tokio::test]

@@ -3,6 +3,7 @@
 mod auth;
 mod bodies;
 mod idempotency;
+mod locks;
 #[cfg(target_os = "linux")] // reads the memory from procfs
 mod memory;
 mod openapi;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use e2e_tests::{Pair, Service};
 use futures::future::join_all;
 use serde_json::Value;
-use sqlx::{Connection, PgConnection};
+use sqlx::{Connection, PgConnection, PgPool};
 use test_support::{await_rows, eventually, http_client};
 use tokio::task::JoinSet;
 use uuid::Uuid;
@@ -14,7 +14,7 @@ use uuid::Uuid;
 use crate::support::WAIT_TIMEOUT;
 use crate::support::health::{await_healthy, await_unhealthy};
 use crate::support::http::{Response, new_key, order_of, send, start_without_broker};
-use crate::support::orders::place_at_first_try;
+use crate::support::orders::{place_at_first_try, stall_new_orders};
 
 /// The default of the setting of this name.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
@@ -180,17 +180,13 @@ async fn a_service_started_without_a_database_returns_503_until_it_comes() {
 async fn requests_that_pile_up_do_not_keep_the_relay_from_the_database() {
     let pair = Pair::builder()
         .setting("DATABASE_POOL", "20")
-        .setting("DATABASE_LOCK_TIMEOUT", "30s")
+        .order_setting("GROUP_COMMIT", "off")
         .start()
         .await;
     let paid = pair.place(100, "EUR").await;
     pair.await_status(paid.id, "paid").await;
 
-    let mut lock = pair.orders_db.begin().await.unwrap();
-    sqlx::query("LOCK TABLE idempotency_keys")
-        .execute(&mut *lock)
-        .await
-        .unwrap();
+    let lock = stall_new_orders(&pair.orders_db).await;
     let requests: Vec<_> = (0..100)
         .map(|n| {
             let request = http_client()
@@ -279,17 +275,12 @@ async fn cancellations_that_wait_at_the_write_barrier_leave_room_for_new_orders(
 }
 
 #[tokio::test]
-async fn reads_are_served_while_writes_wait_for_a_lock() {
+async fn reads_are_served_while_writes_hold_all_their_connections() {
     let (service, database) =
-        start_without_broker("order-service", &[("DATABASE_LOCK_TIMEOUT", "30s")]).await;
+        start_without_broker("order-service", &[("GROUP_COMMIT", "off")]).await;
     let order = post(&service, Uuid::new_v4(), "before").await.json();
-    let mut db = PgConnection::connect(&database).await.unwrap();
-    let mut watch = PgConnection::connect(&database).await.unwrap();
-    let mut lock = db.begin().await.unwrap();
-    sqlx::query("LOCK TABLE outbox_events")
-        .execute(&mut *lock)
-        .await
-        .unwrap();
+    let db = PgPool::connect(&database).await.unwrap();
+    let lock = stall_new_orders(&db).await;
     let service = Arc::new(service);
     let writes: Vec<_> = (0..50)
         .map(|n| {
@@ -301,15 +292,9 @@ async fn reads_are_served_while_writes_wait_for_a_lock() {
         WAIT_TIMEOUT,
         "writes hold all the connections that they may",
         async || {
-            // Background tasks wait for this lock too.
             let waiting = "SELECT count(*) FROM pg_stat_activity
-                       WHERE datname = current_database() AND wait_event_type = 'Lock'
-                         AND query LIKE '%INSERT INTO outbox_events%'";
-            match sqlx::query_scalar(waiting)
-                .fetch_one(&mut watch)
-                .await
-                .unwrap()
-            {
+                           WHERE datname = current_database() AND wait_event = 'advisory'";
+            match sqlx::query_scalar(waiting).fetch_one(&db).await.unwrap() {
                 CONNECTIONS_FOR_WRITES => Ok(()),
                 fewer => Err::<(), i64>(fewer),
             }

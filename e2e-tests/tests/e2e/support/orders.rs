@@ -4,6 +4,8 @@ use async_nats::HeaderMap;
 use e2e_tests::{Order, Pair};
 use futures::{StreamExt, stream};
 use serde_json::{Value, json};
+use sqlx::{PgPool, PgTransaction};
+use test_support::things::run;
 use test_support::{await_rows, http_client};
 use uuid::Uuid;
 
@@ -117,4 +119,20 @@ pub async fn allow_charges(pair: &Pair) {
         .execute(&pair.payments_db)
         .await
         .unwrap();
+}
+
+/// Makes each insert of an order wait until the returned transaction ends, as a slow rule would. No
+/// lock timeout ends that wait, so each such request keeps its connection.
+pub async fn stall_new_orders(db: &PgPool) -> PgTransaction<'static> {
+    let stall = "
+        CREATE FUNCTION stall() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0 AS $$
+        BEGIN
+            PERFORM pg_advisory_xact_lock_shared(1);
+            RETURN NULL;
+        END $$;
+        CREATE TRIGGER stall AFTER INSERT ON orders FOR EACH ROW
+        WHEN (NEW.amount > 1) EXECUTE FUNCTION stall() -- the readiness probe has the amount 1";
+    run(db, stall).await;
+    let lock = db.begin_with("BEGIN; SELECT pg_advisory_xact_lock(1)");
+    lock.await.unwrap()
 }

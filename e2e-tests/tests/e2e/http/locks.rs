@@ -1,0 +1,188 @@
+//! A lock delays only the requests that need it.
+//!
+//! The locks in these tests stay, and so does the lock timeout of ten minutes. If the requests that
+//! wait kept their connections, no other order would be placed, however often its client tried.
+
+use std::time::Duration;
+
+use e2e_tests::Service;
+use futures::future::join_all;
+use reqwest::RequestBuilder;
+use sqlx::{AssertSqlSafe, PgPool, SqlSafeStr};
+use test_support::requests::send_repeating_503;
+use test_support::things::run;
+use test_support::{Proxy, await_rows, eventually, free_port, http_client, new_database};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use uuid::Uuid;
+
+use crate::support::WAIT_TIMEOUT;
+use crate::support::http::{order_of, send, start_without_broker};
+use crate::support::orders::stall_new_orders;
+
+/// Shorter than the statement timeout of 30 s, which would free the connections in any case.
+const OTHERS_TIMEOUT: Duration = Duration::from_secs(20);
+
+async fn start(group_commit: &str) -> (Service, PgPool) {
+    let settings = [
+        ("DATABASE_LOCK_TIMEOUT", "10m"),
+        ("GROUP_COMMIT", group_commit),
+    ];
+    let (service, database) = start_without_broker("order-service", &settings).await;
+    (service, PgPool::connect(&database).await.unwrap())
+}
+
+fn post(service: &Service, customer: Uuid, key: &str) -> RequestBuilder {
+    let request = http_client().post(service.url("/orders"));
+    let request = request.header("idempotency-key", key);
+    request.json(&order_of(customer))
+}
+
+fn new_order(service: &Service) -> RequestBuilder {
+    post(service, Uuid::new_v4(), &Uuid::new_v4().to_string())
+}
+
+/// Runs `lock` in a transaction, sends `requests`, and asserts that other orders are placed meanwhile.
+/// Then ends the lock, and asserts that a repeat of each request gets `status`.
+async fn assert_only_these_wait(
+    service: &Service,
+    db: &PgPool,
+    lock: &str,
+    requests: Vec<RequestBuilder>,
+    status: u16,
+) {
+    let lock = db.begin_with(AssertSqlSafe(format!("BEGIN; {lock}")).into_sql_str());
+    let lock = lock.await.unwrap();
+    // One after the other, as repeats arrive, so that they cannot all join one group.
+    let mut waiting = JoinSet::new();
+    for request in &requests {
+        waiting.spawn(send(request.try_clone().unwrap()));
+        sleep(Duration::from_millis(50)).await;
+    }
+
+    let others = join_all((0..20).map(|_| send_repeating_503(new_order(service))));
+    let others = timeout(OTHERS_TIMEOUT, others).await;
+    for response in others.expect("the other orders do not wait for the lock") {
+        assert_eq!(response.status, 201, "{response:?}");
+    }
+    await_ready(service).await;
+
+    lock.rollback().await.unwrap();
+    for response in waiting.join_all().await {
+        assert!([status, 503].contains(&response.status), "{response:?}");
+    }
+    for request in requests {
+        assert_eq!(send_repeating_503(request).await.status, status);
+    }
+}
+
+async fn await_ready(service: &Service) {
+    eventually(OTHERS_TIMEOUT, "the instance is ready", async || {
+        let response = send(http_client().get(service.admin_url("/health/ready"))).await;
+        (response.status == 200).then_some(()).ok_or(response)
+    })
+    .await;
+}
+
+/// The transaction of an instance that has frozen before its commit, with the keys 1 to 24.
+const HOLD_KEYS: &str = "
+    INSERT INTO idempotency_keys (key, order_id, request)
+    SELECT key, gen_random_uuid(), '{}' FROM generate_series(1, 24) AS key";
+
+#[tokio::test]
+async fn the_keys_of_a_frozen_instance_delay_no_other_order() {
+    let (service, db) = start("on").await;
+    let repeats = (1..=24).map(|key| post(&service, Uuid::nil(), &key.to_string()));
+    assert_only_these_wait(&service, &db, HOLD_KEYS, repeats.collect(), 201).await;
+    await_rows(&db, "SELECT count(*) FROM orders", &["44"]).await;
+}
+
+#[tokio::test]
+async fn the_repeats_of_one_locked_key_delay_no_other_order() {
+    let (service, db) = start("off").await;
+    let repeats = (0..24).map(|_| post(&service, Uuid::nil(), "1"));
+    assert_only_these_wait(&service, &db, HOLD_KEYS, repeats.collect(), 201).await;
+    await_rows(&db, "SELECT count(*) FROM orders", &["21"]).await;
+}
+
+/// Each order takes a unit of the one stock, and then writes the row of its customer.
+const STOCK_AND_CREDIT: &str = "
+    CREATE TABLE stock AS SELECT 150 AS units;
+    CREATE TABLE credit AS SELECT '00000000-0000-0000-0000-000000000042'::uuid AS customer_id, 0 AS used;
+    CREATE FUNCTION rules() RETURNS trigger LANGUAGE plpgsql AS $$
+    BEGIN
+        UPDATE stock SET units = units - 1 WHERE units > 0;
+        IF NOT FOUND THEN RAISE check_violation; END IF;
+        UPDATE credit SET used = used + NEW.amount WHERE customer_id = NEW.customer_id;
+        RETURN NULL;
+    END $$;
+    CREATE TRIGGER rules AFTER INSERT ON orders FOR EACH ROW EXECUTE FUNCTION rules()";
+
+/// A request that kept the stock while it waited for its customer would stop all others.
+#[tokio::test]
+async fn a_locked_customer_delays_no_other_customer() {
+    let (service, db) = start("on").await;
+    run(&db, STOCK_AND_CREDIT).await;
+    let repeats = (0..12).map(|_| post(&service, Uuid::from_u128(0x42), "key"));
+    let lock = "SELECT FROM credit FOR UPDATE";
+    assert_only_these_wait(&service, &db, lock, repeats.collect(), 201).await;
+    await_rows(&db, "SELECT units, used FROM stock, credit", &["129,12500"]).await;
+}
+
+#[tokio::test]
+async fn the_cancellations_of_a_locked_order_delay_no_other_order() {
+    let (service, db) = start("on").await;
+    let order = send_repeating_503(new_order(&service)).await.json();
+    let url = service.url(&format!("/orders/{}/cancel", order["id"].as_str().unwrap()));
+    let repeats = (0..24).map(|_| http_client().post(&url));
+    let lock = "SELECT FROM orders FOR UPDATE";
+    assert_only_these_wait(&service, &db, lock, repeats.collect(), 200).await;
+    let cancelled = "SELECT count(*) FROM outbox_events WHERE event_type = 'OrderCancelled'";
+    await_rows(&db, cancelled, &["1"]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs a database that does not pause"]
+async fn a_busy_row_serves_a_burst_without_a_503_across_a_network() {
+    for group_commit in ["on", "off"] {
+        let database = new_database("busy_row").await.unwrap();
+        let (url, proxy) = Proxy::of(&database).await.unwrap();
+        let broker = format!("nats://127.0.0.1:{}", free_port());
+        let settings = [
+            ("DATABASE_URL", &*url),
+            ("NATS_URL", &broker),
+            ("GROUP_COMMIT", group_commit),
+        ];
+        let service = Service::start("order-service", &settings).await.unwrap();
+        await_ready(&service).await;
+        let db = PgPool::connect(&database).await.unwrap();
+        run(&db, STOCK_AND_CREDIT).await;
+        proxy.delay(Proxy::BETWEEN_ZONES);
+
+        let responses = join_all((0..200).map(|_| send(new_order(&service)))).await;
+
+        // The trigger's refusal is an error of the service.
+        let count = |status| responses.iter().filter(|it| it.status == status).count();
+        assert_eq!([201, 500, 503].map(count), [150, 50, 0], "{group_commit}");
+        await_rows(&db, "SELECT units FROM stock", &["0"]).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "long drill"]
+async fn an_instance_whose_writes_hold_all_their_connections_stays_ready() {
+    let (service, db) = start("off").await;
+    let _stall = stall_new_orders(&db).await;
+    let _slow: JoinSet<_> = (0..8).map(|_| send(new_order(&service))).collect();
+    let waiting = "SELECT count(*) FROM pg_stat_activity
+                   WHERE datname = current_database() AND wait_event = 'advisory'";
+    await_rows(&db, waiting, &["8"]).await;
+
+    // Each of these waits three seconds for a connection, and a failure counts after three seconds.
+    for _ in 0..3 {
+        send(new_order(&service)).await.problem(503);
+    }
+
+    let ready = timeout(WAIT_TIMEOUT / 6, await_ready(&service)).await;
+    ready.expect("the instance is ready while its connections are busy");
+}
