@@ -18,8 +18,7 @@ ARG PROFILE=release
 ENV SQLX_OFFLINE=true CARGO_INCREMENTAL=0
 COPY --from=dependencies /src .
 ARG BUILD="cargo build --locked --profile $PROFILE --features service-kit/wal-tls --package service-kit --package outboxctl"
-# A crate that uses a service cannot compile yet. The next step reports any real error.
-RUN $BUILD $(printf ' --package %s' *-service) || true
+RUN $BUILD $(printf ' --package %s' *-service)
 # Cargo goes by the times of files, so without `touch` it would keep the empty services.
 COPY . .
 RUN services=$(find . -maxdepth 1 -name '*-service' -printf '%f ') \

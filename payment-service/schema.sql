@@ -138,12 +138,7 @@ CREATE TABLE payments (
     CONSTRAINT payments_amount_is_in_range CHECK (amount BETWEEN 1 AND 9007199254740991),
     CONSTRAINT payments_version_counts_events CHECK (version >= 0 AND (version = 0) = (status = 'pending'))
 )
--- Autovacuum leaves a table alone until it has had 2,000 changes. Without these thresholds:
---
--- 1. Autovacuum sees 60 payments, so PostgreSQL plans to read the whole table for each lookup.
--- 2. A burst adds 15,000 rows, but each connection keeps its plan until autovacuum's next visit.
---
--- A table that autovacuum has never seen, or that has grown, gets plans that use its indexes.
+-- With the statistics of a small table, each lookup of a burst would read all rows: see order-service/schema.sql.
 WITH (autovacuum_analyze_threshold = 2000, autovacuum_vacuum_threshold = 2000,
       autovacuum_vacuum_insert_threshold = 2000);
 

@@ -285,7 +285,8 @@ impl Service {
     ///
     /// A new instance runs the probe at its start, and is unready until the probe has passed once.
     /// Later, the probe runs every second while requests fail. If the probe then fails for three
-    /// seconds, the instance is unready until the probe passes again.
+    /// seconds, the instance is unready until the probe passes again. Connections that are all in
+    /// use do not count as a failure.
     ///
     /// If the write barrier or the database's connection limit keeps the probe from running, a new
     /// instance gets ready all the same, because it can still serve some requests.

@@ -11,7 +11,7 @@ use crate::db::batcher::MAX_BATCH;
 use crate::util::sync::lock;
 
 /// How long a transaction may spend on one round trip for each of its events.
-const ROUND_TRIPS_BUDGET: Duration = Duration::from_millis(125);
+const ROUND_TRIPS_BUDGET: Duration = Duration::from_millis(100);
 
 /// With fewer events, the transaction's own five round trips would take too large a share.
 const MIN_BATCH: usize = 32;
@@ -54,7 +54,7 @@ mod tests {
         assert_eq!(size_after(0, 0), 250);
         assert_eq!(size_after(1, 300), 250);
         assert_eq!(size_after(5, 20_000), 250);
-        assert_eq!(size_after(50, 2_000), 62);
+        assert_eq!(size_after(50, 2_400), 41);
         assert_eq!(size_after(50, 12_000), 32);
         assert_eq!(size_after(1, 300), 250);
     }

@@ -104,18 +104,28 @@ pub(crate) fn is_refusal(error: &(dyn Error + 'static)) -> bool {
         Some(DbErrorClass::WriteBarrier) => {
             matches!(find(error), Some(WriteRefusal::LostChanges(_)))
         }
-        _ => server_error(error).is_none_or(|error| error.severity() == PgSeverity::Error),
+        _ => server_error(error).is_none_or(proves_rollback),
     }
 }
 
-/// Returns true if a `COMMIT` with this error has certainly rolled back. A `FATAL` error proves
-/// nothing, because a pooler sends one when it loses its server, even after the commit.
+/// Returns true if a `COMMIT` with this error has certainly rolled back.
 pub(crate) fn is_rollback(error: &sqlx::Error) -> bool {
-    server_error(error).is_some_and(|error| error.severity() == PgSeverity::Error)
+    server_error(error).is_some_and(proves_rollback)
 }
 
+/// A `FATAL` error, a connection's error and an internal error prove nothing, because a pooler sends
+/// those when it loses its server, even after the commit.
+fn proves_rollback(error: &PgDatabaseError) -> bool {
+    error.severity() == PgSeverity::Error
+        && DbErrorClass::of_sqlstate(error.code()) != DbErrorClass::Unavailable
+        && !error.code().starts_with("XX")
+}
+
+/// `NOWAIT` fails with the same SQLSTATE, but in another routine of the server.
 pub(crate) fn is_lock_timeout(error: &(dyn Error + 'static)) -> bool {
-    server_error(error).is_some_and(|error| error.code() == "55P03")
+    server_error(error).is_some_and(|error| {
+        error.code() == "55P03" && error.routine() == Some("ProcessInterrupts")
+    })
 }
 
 /// Returns true if a migration has changed the result type of a prepared statement. Such a

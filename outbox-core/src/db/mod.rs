@@ -46,8 +46,8 @@ const DB_TIMEOUT: Duration = Duration::from_secs(35);
 /// that PostgreSQL ends a statement that hangs before we give up on it.
 pub(crate) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Returns SQL that lowers the timeout `setting` to `limit` for the rest of the transaction. A shorter
-/// timeout of the application stays.
+/// Returns SQL that lowers each of these timeouts for the rest of the transaction. A shorter timeout of
+/// the application stays.
 ///
 /// We need a `statement_timeout` wherever we give up on the application's SQL, because dropping a
 /// future does not stop its statement:
@@ -55,12 +55,21 @@ pub(crate) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// 1. A handler's statement hangs, so the consumer drops the handler's future and parks the event.
 /// 2. The statement runs on, and keeps its locks and its place in the pool.
 /// 3. After ten such events, the application's requests get no connection.
-pub(crate) fn lower_timeout_sql(setting: &str, limit: Duration) -> String {
-    let millis = limit.as_millis();
-    // The value 0 means that there is no timeout.
+pub(crate) fn lower_timeouts_sql(limits: &[(&str, Duration)]) -> String {
+    if limits.is_empty() {
+        return String::new();
+    }
+    let lower = |(setting, limit): &(&str, Duration)| {
+        let millis = limit.as_millis().max(1);
+        // The value 0 means that there is no timeout.
+        format!(
+            "CASE WHEN current_setting('{setting}')::interval NOT BETWEEN '1ms' AND '{millis}ms'
+                  THEN set_config('{setting}', '{millis}', true) END"
+        )
+    };
     format!(
-        "SELECT set_config('{setting}', '{millis}', true)
-         WHERE current_setting('{setting}')::interval NOT BETWEEN '1ms' AND '{millis}ms'; "
+        "SELECT {}; ",
+        Vec::from_iter(limits.iter().map(lower)).join(", ")
     )
 }
 

@@ -19,7 +19,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 use super::Error;
-use crate::db::{STATEMENT_TIMEOUT, WriteRefusal, lower_timeout_sql};
+use crate::db::{STATEMENT_TIMEOUT, WriteRefusal, lower_timeouts_sql};
 use crate::util::wakeup::Wakeup;
 
 /// How long a transaction waits for the reconciler before it fails.
@@ -67,7 +67,8 @@ impl Writer {
             Self::Application => (String::new(), "application"),
             Self::NewAggregates => (String::new(), "new_aggregates"),
             Self::Handler { lock_timeout } => (
-                lock(lock_timeout) + &lower_timeout_sql("statement_timeout", STATEMENT_TIMEOUT),
+                lock(lock_timeout)
+                    + &lower_timeouts_sql(&[("statement_timeout", STATEMENT_TIMEOUT)]),
                 "handler",
             ),
             // See `begin_indexed` for the reason.
@@ -78,7 +79,7 @@ impl Writer {
             // These timeouts keep a locked row or a frozen process from stopping the other repairs.
             Self::Repairer => (
                 lock(Duration::from_secs(1))
-                    + &lower_timeout_sql("statement_timeout", STATEMENT_TIMEOUT)
+                    + &lower_timeouts_sql(&[("statement_timeout", STATEMENT_TIMEOUT)])
                     + "SET LOCAL idle_in_transaction_session_timeout = '30s'; ",
                 "repairer",
             ),

@@ -10,11 +10,11 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tracing::{Instrument, Span};
 
-use super::lock_retries::LockRetries;
+use super::lock_retries::BRIEF_ATTEMPT;
 use super::progress::Progress;
 use super::{Error, Outbox};
 use crate::db::batcher::{BatchError, Batcher};
-use crate::db::{is_lock_timeout, is_refusal, lower_timeout_sql, with_db_timeout};
+use crate::db::{is_lock_timeout, is_refusal, lower_timeouts_sql, with_db_timeout};
 use crate::telemetry::health::error_chain;
 
 /// A group that has not reached its commit after this time rolls back, so that one slow request does
@@ -25,13 +25,14 @@ const GROUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// - A statement would run on after `GROUP_TIMEOUT`, and keep its locks. Its own timeout is a little
 ///   longer, or a function that ignores an error in a savepoint could commit without that step.
 /// - A process that freezes would keep the locks of all its requests.
-const GROUP_SETTINGS: &str = "SET LOCAL lock_timeout = '100ms'; SET LOCAL statement_timeout = '1100ms'; \
-                              SET LOCAL idle_in_transaction_session_timeout = '3s'; ";
-
-/// The lock timeouts of a request that runs alone, and can be tried again. The first is very short,
-/// because a hundred such requests may be queueing for the connections.
-const FIRST_LOCK_TIMEOUT: Duration = Duration::from_millis(25);
-const RETRY_LOCK_TIMEOUT: Duration = Duration::from_millis(100);
+const GROUP_LIMITS: [(&str, Duration); 3] = [
+    ("lock_timeout", Duration::from_millis(100)),
+    ("statement_timeout", Duration::from_millis(1100)),
+    (
+        "idle_in_transaction_session_timeout",
+        Duration::from_secs(3),
+    ),
+];
 
 /// Gathers concurrent requests into groups, and runs your function once for each group, so that the
 /// requests pay for one commit.
@@ -53,9 +54,10 @@ const RETRY_LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 /// # If a request needs a lock
 ///
 /// With a handle from [`Outbox::for_requests`], such as that of service-kit, a request does not wait
-/// on its connection. It rolls back after at most 100 ms, and your function runs again after a pause,
-/// until the handle's lock timeout has passed. While many requests wait, further ones give up after
-/// three seconds. With any other handle, a request that runs alone waits like any transaction.
+/// on its connection. It rolls back if it waits 25 to 100 ms for a lock, and your function runs again
+/// after a pause, until the handle's lock timeout has passed. While many requests wait, further ones
+/// give up after three seconds. With any other handle, a request that runs alone waits like any
+/// transaction.
 ///
 /// Keep the database's error as the `source` of yours, so that the library can recognise an outage
 /// and a lock timeout.
@@ -113,8 +115,6 @@ type Groups<T, R, E> = Batcher<(T, Span), Reply<T, R>, E>;
 struct Writer<T, R, E> {
     outbox: Outbox,
     write: Write<T, R, E>,
-    /// `None` unless the outbox is a handle for requests.
-    retries: Option<LockRetries>,
 }
 
 type Write<T, R, E> = for<'a> fn(&'a Outbox, &'a [T]) -> BoxFuture<'a, Result<Vec<R>, E>>;
@@ -142,12 +142,7 @@ where
     /// Spawns the task that gathers the requests for `write`. Dropping the value cancels that task and
     /// its running groups.
     pub fn new(outbox: Outbox, write: Write<T, R, E>) -> Self {
-        let retries = outbox.lock_waits.as_deref().map(LockRetries::new);
-        let writer = Arc::new(Writer {
-            outbox,
-            write,
-            retries,
-        });
+        let writer = Arc::new(Writer { outbox, write });
         let shared = Arc::clone(&writer);
         let batcher = Batcher::spawn(move |requests| Arc::clone(&shared).write_group(requests));
         Self {
@@ -190,7 +185,7 @@ impl<T, R, E: StdError + From<Error> + 'static> Writer<T, R, E> {
         let result = match &requests[..] {
             // The retries are left to the caller's task, where they hold up no group.
             [request] => {
-                let run = self.run_alone(request, FIRST_LOCK_TIMEOUT);
+                let run = self.run_alone(request, BRIEF_ATTEMPT);
                 let result = run.instrument(spans.swap_remove(0)).await;
                 result.map(|result| vec![result])
             }
@@ -211,8 +206,9 @@ impl<T, R, E: StdError + From<Error> + 'static> Writer<T, R, E> {
 
     /// Runs the function for one request, and again after each lock timeout.
     async fn write_alone(&self, request: T) -> Result<R, E> {
-        let mut waiter = self.retries.as_ref().map(LockRetries::waiter);
-        let mut lock_timeout = FIRST_LOCK_TIMEOUT;
+        let waits = self.outbox.lock_waits.as_ref();
+        let mut waiter = waits.map(|waits| waits.retries.waiter());
+        let mut lock_timeout = BRIEF_ATTEMPT;
         loop {
             let error = match self.run_alone(&request, lock_timeout).await {
                 Ok(result) => return Ok(result),
@@ -222,14 +218,13 @@ impl<T, R, E: StdError + From<Error> + 'static> Writer<T, R, E> {
             let Some(waiter) = &mut waiter else {
                 return Err(error);
             };
-            waiter.wait_for_turn().await.map_err(|_elapsed| error)?;
-            lock_timeout = RETRY_LOCK_TIMEOUT;
+            lock_timeout = waiter.wait_for_turn().await.map_err(|_elapsed| error)?;
         }
     }
 
     async fn run_group(&self, requests: &[T]) -> Result<Vec<R>, Failure<E>> {
         let progress = Progress::default();
-        let run = AssertUnwindSafe(self.run(requests, GROUP_SETTINGS, &progress));
+        let run = AssertUnwindSafe(self.run(requests, &GROUP_LIMITS, &progress));
         let error = tokio::select! {
             biased;
             () = progress.overdue(GROUP_TIMEOUT) => Error::Group("it is too slow".into()).into(),
@@ -248,11 +243,10 @@ impl<T, R, E: StdError + From<Error> + 'static> Writer<T, R, E> {
 
     async fn run_alone(&self, request: &T, lock_timeout: Duration) -> Result<R, Failure<E>> {
         let progress = Progress::default();
-        let can_retry = self.retries.is_some();
-        let settings = can_retry.then(|| lower_timeout_sql("lock_timeout", lock_timeout));
-        let settings = settings.unwrap_or_default();
+        let can_retry = self.outbox.lock_waits.is_some();
+        let limit = can_retry.then_some(("lock_timeout", lock_timeout));
         match self
-            .run(std::slice::from_ref(request), &settings, &progress)
+            .run(std::slice::from_ref(request), limit.as_slice(), &progress)
             .await
         {
             Ok(mut results) => {
@@ -268,11 +262,16 @@ impl<T, R, E: StdError + From<Error> + 'static> Writer<T, R, E> {
         }
     }
 
-    async fn run(&self, requests: &[T], settings: &str, progress: &Progress) -> Result<Vec<R>, E> {
+    async fn run(
+        &self,
+        requests: &[T],
+        limits: &[(&str, Duration)],
+        progress: &Progress,
+    ) -> Result<Vec<R>, E> {
         let outbox = Outbox {
-            settings: format!("{}{settings}", self.outbox.settings).into(),
+            settings: format!("{}{}", self.outbox.settings, lower_timeouts_sql(limits)).into(),
             lock_waits: None,
-            progress: Some(progress.clone()),
+            progress: progress.clone(),
             ..self.outbox.clone()
         };
         let write = (self.write)(&outbox, requests);

@@ -9,13 +9,21 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::lock_waits::LockWaits;
 use crate::config::Backoff;
 
 const BACKOFF: Backoff = Backoff {
     base: Duration::from_millis(25),
-    max: Duration::from_secs(1),
+    max: Duration::from_secs(2),
 };
+
+/// The lock timeout of a first attempt. It is very short, because a hundred requests may be queueing
+/// for the connections.
+pub(super) const BRIEF_ATTEMPT: Duration = Duration::from_millis(25);
+
+/// The first retries wait longer, to get their turn at a busy row. A request that still fails has
+/// probably met a lock that stays, so its further attempts are brief again.
+const PATIENT_ATTEMPT: Duration = Duration::from_millis(100);
+const PATIENT_RETRIES: u32 = 2;
 
 /// How many requests may wait for the whole lock timeout, for each connection. A waiting request still
 /// counts towards the server's limit of requests in flight, so it must leave room for others.
@@ -25,6 +33,7 @@ const PLACES_PER_CONNECTION: usize = 4;
 /// busy row.
 const SHORT_WAIT: Duration = Duration::from_secs(3);
 
+#[derive(Debug)]
 pub(super) struct LockRetries {
     timeout: Duration,
     places: Semaphore,
@@ -33,11 +42,11 @@ pub(super) struct LockRetries {
 }
 
 impl LockRetries {
-    pub fn new(waits: &LockWaits) -> Self {
+    pub fn new(connections: usize, timeout: Duration) -> Self {
         Self {
-            timeout: waits.timeout,
-            places: Semaphore::new(PLACES_PER_CONNECTION * waits.connections),
-            turns: Semaphore::new(waits.connections.div_ceil(4)),
+            timeout,
+            places: Semaphore::new(PLACES_PER_CONNECTION * connections),
+            turns: Semaphore::new(connections.div_ceil(4)),
         }
     }
 
@@ -63,9 +72,9 @@ pub(super) struct Waiter<'a> {
 }
 
 impl Waiter<'_> {
-    /// Ends an attempt that has met a lock, and waits until the next may begin. Fails if the request's
-    /// time is over.
-    pub async fn wait_for_turn(&mut self) -> Result<(), Elapsed> {
+    /// Ends an attempt that has met a lock, and waits until the next may begin. Returns the lock
+    /// timeout of that attempt, or fails if the request's time is over.
+    pub async fn wait_for_turn(&mut self) -> Result<Duration, Elapsed> {
         let LockRetries {
             timeout,
             places,
@@ -83,6 +92,10 @@ impl Waiter<'_> {
             turns.acquire().await.ok()
         };
         self.turn = timeout_at(self.started_at + limit, turn).await?;
-        Ok(())
+        Ok(if self.failures <= PATIENT_RETRIES {
+            PATIENT_ATTEMPT
+        } else {
+            BRIEF_ATTEMPT
+        })
     }
 }

@@ -34,7 +34,7 @@ use uuid::Uuid;
 pub use self::error::Error;
 use crate::crash_point;
 use crate::db::begin::begin_with;
-use crate::db::{WriteRefusal, column, lower_timeout_sql, on_live_connection, with_db_timeout};
+use crate::db::{WriteRefusal, column, lower_timeouts_sql, on_live_connection, with_db_timeout};
 use crate::event::{AggregateId, DomainEvent, EventContext};
 use crate::nats::wire::{check_extensions, is_event_type};
 use crate::outbox::admission::Admission;
@@ -97,8 +97,8 @@ pub struct Outbox {
     settings: Arc<str>,
     /// Set in a handle for requests.
     lock_waits: Option<Arc<LockWaits>>,
-    /// Set in the handle that the function of a `GroupCommit` gets.
-    progress: Option<Progress>,
+    /// A `GroupCommit` gives each run of its function a handle with a new one.
+    progress: Progress,
     /// Wakes the relay after each commit that has appended an event.
     pub(crate) wakeup: Wakeup,
     /// Wakes the dispatcher of timeouts after each commit that has scheduled a timeout.
@@ -122,7 +122,7 @@ impl Outbox {
             waiters: Arc::new(Semaphore::new(barrier::MAX_WAITERS)),
             settings: Arc::default(),
             lock_waits: None,
-            progress: None,
+            progress: Progress::default(),
             db,
             wakeup: Wakeup::default(),
             wake_dispatcher: Wakeup::default(),
@@ -163,9 +163,8 @@ impl Outbox {
     /// value that your connections have for PostgreSQL's setting of that name.
     ///
     /// A transaction waits that long for a lock only while half of the connections are free, and
-    /// otherwise for 500 ms. After a lock timeout, the next transactions wait as little as 20 ms, and
-    /// get a further 100 ms with each second in which no lock times out. A request in a
-    /// [`GroupCommit`](crate::GroupCommit) does not fail then, but is tried again.
+    /// no other lock has just timed out. Otherwise it waits for 500 ms, and for less while many locks time
+    /// out. A request in a [`GroupCommit`](crate::GroupCommit) waits without a connection.
     #[must_use]
     pub fn for_requests(&self, connections: u32, lock_timeout: Duration) -> Self {
         Self {
@@ -263,20 +262,18 @@ impl Outbox {
             return Err(WriteRefusal::Busy.into());
         };
         let free = self.transactions.available_permits();
-        let lock_wait = self.lock_waits.as_ref().map(|waits| waits.choose(free));
-        let lock_timeout = lock_wait.as_ref().and_then(LockWait::shortened);
-        let lock_timeout = lock_timeout.map(|limit| lower_timeout_sql("lock_timeout", limit));
-        let lock_timeout = lock_timeout.unwrap_or_default();
+        let waits = self.lock_waits.as_ref();
+        let shorter_timeout = waits.and_then(|waits| waits.shorter_timeout(free));
+        let lock_timeout = shorter_timeout.map(|limit| ("lock_timeout", limit));
+        let lock_timeout = lower_timeouts_sql(lock_timeout.as_slice());
         let sql = || format!("{}{lock_timeout}{}", self.settings, writer.begin_sql());
         let begin = || with_db_timeout(begin_with(&self.db, sql()));
         let inner = on_live_connection(&self.db, begin).await?;
-        if let Some(progress) = &self.progress {
-            progress.note_begin();
-        }
+        self.progress.note_begin();
         Ok(Transaction {
             inner,
             writer,
-            lock_wait,
+            lock_wait: waits.map(|waits| waits.watch(shorter_timeout)),
             _permit: permit,
             progress: self.progress.clone(),
             context: None,
@@ -363,7 +360,7 @@ pub struct Transaction {
     /// Dropped before the permit, so that the next transaction learns of a lock timeout.
     lock_wait: Option<LockWait>,
     _permit: OwnedSemaphorePermit,
-    progress: Option<Progress>,
+    progress: Progress,
     pub(crate) context: Option<EventContext>,
     /// The appended events. They stay in memory until the commit, so that one statement can insert
     /// them all.
@@ -480,7 +477,7 @@ impl Transaction {
     /// batch asks for this with each of its events, and pays only one round trip.
     pub(crate) async fn limit_statements(&mut self, limit: Duration) -> sqlx::Result<()> {
         if limit < self.statement_limit {
-            let sql = AssertSqlSafe(lower_timeout_sql("statement_timeout", limit));
+            let sql = AssertSqlSafe(lower_timeouts_sql(&[("statement_timeout", limit)]));
             self.inner.execute(sql).await?;
             self.statement_limit = limit;
             self.limit_checked_at = Instant::now();
@@ -523,10 +520,7 @@ impl Transaction {
         if let Some(lock_wait) = &mut self.lock_wait {
             lock_wait.succeed();
         }
-        match &self.progress {
-            Some(progress) => progress.commit(self.inner.commit()).await?,
-            None => self.inner.commit().await?,
-        }
+        self.progress.track(self.inner.commit()).await?;
         crash_point!("outbox.after_commit");
         if !self.events.is_empty() {
             self.wakeup.notify();

@@ -27,7 +27,7 @@ impl Progress {
     }
 
     /// Counts `commit` before it is sent, because its answer may never arrive.
-    pub async fn commit(&self, commit: impl Future<Output = sqlx::Result<()>>) -> sqlx::Result<()> {
+    pub async fn track(&self, commit: impl Future<Output = sqlx::Result<()>>) -> sqlx::Result<()> {
         self.0.send_modify(|state| state.commits += 1);
         let result = commit.await;
         if result.as_ref().is_err_and(is_rollback) {

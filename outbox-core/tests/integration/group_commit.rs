@@ -15,6 +15,7 @@ use sqlx::postgres::PgPoolOptions;
 use sqlx::{ConnectOptions, PgPool};
 use test_support::things::{TestOutbox, ThingHappened, WAIT_TIMEOUT, context, run};
 use test_support::{Proxy, await_rows, eventually};
+use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
 /// The name of a thing to store, which also chooses how its request misbehaves, and a counter of the
@@ -204,6 +205,61 @@ async fn a_slow_request_holds_up_no_other() {
         }
     }
     await_rows(&db, NAMES, &["a", "b", "c", "d"]).await;
+    // The statement would run on, and no other test could create a replication slot.
+    run(&db, "INSERT INTO releases DEFAULT VALUES").await;
+}
+
+#[tokio::test]
+async fn a_frozen_process_loses_the_locks_of_its_group() {
+    /// Blocks this test's only thread, until another client has got the key that the group holds.
+    async fn freeze(outbox: &Outbox, requests: &[()]) -> Result<Vec<()>, Error> {
+        if requests.len() > 1 {
+            let mut tx = outbox.begin_new(&context()).await?;
+            sqlx::query("INSERT INTO things VALUES ('held')")
+                .execute(&mut *tx)
+                .await?;
+            let options = outbox.pool().connect_options();
+            let other_client = async move {
+                let insert = "SET lock_timeout = '20s'; INSERT INTO things VALUES ('held')";
+                sqlx::raw_sql(insert)
+                    .execute(&mut options.connect().await?)
+                    .await
+            };
+            let thread = std::thread::spawn(|| Runtime::new()?.block_on(other_client));
+            thread.join().unwrap()?;
+        }
+        Ok(requests.to_vec())
+    }
+    let db = database().await;
+    let group = GroupCommit::new(Outbox::new(db.clone()), |outbox, requests| {
+        freeze(outbox, requests).boxed()
+    });
+
+    eventually(WAIT_TIMEOUT, "the other client has the key", async || {
+        join_all([group.submit(()), group.submit(())]).await;
+        sqlx::query(NAMES).fetch_one(&db).await
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_group_keeps_a_shorter_timeout_and_a_request_its_nowait() {
+    async fn show(outbox: &Outbox, requests: &[&'static str]) -> Result<Vec<String>, Error> {
+        let mut tx = outbox.begin_new(&context()).await?;
+        let value = sqlx::query_scalar(requests[0]).fetch_one(&mut *tx).await?;
+        Ok(vec![value; requests.len()])
+    }
+    let db = database().await;
+    let outbox = Outbox::new(db.clone()).with_settings([("lock_timeout", "10ms")]);
+    let outbox = outbox.for_requests(2, Duration::from_mins(10));
+    let group = GroupCommit::new(outbox, |outbox, requests| show(outbox, requests).boxed());
+
+    for timeout in join_all(["SHOW lock_timeout"; 2].map(|sql| group.submit(sql))).await {
+        assert_eq!(timeout.unwrap(), "10ms");
+    }
+    let _lock = db.begin_with("BEGIN; TABLE things").await.unwrap();
+    let refused = timeout(WAIT_TIMEOUT, group.submit("LOCK things NOWAIT")).await;
+    assert!(refused.unwrap().unwrap_err().is_transient());
 }
 
 #[tokio::test]

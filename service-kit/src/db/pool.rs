@@ -71,7 +71,7 @@ pub struct Pools {
 
 /// Bulkheads: a flood of requests cannot starve the handlers, nor blocked writes the reads. The limits
 /// add up to more than the pool, so that handlers can use the connections that requests leave idle.
-/// Any two kinds together still leave connections to the third.
+/// From a pool of ten on, any two kinds together still leave connections to the third.
 #[derive(Debug, Clone, Copy)]
 pub struct ConnectionLimits {
     pub reads: u32,

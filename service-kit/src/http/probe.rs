@@ -47,12 +47,8 @@ async fn probe_once<F>(probe: &impl Fn() -> F, pools: &Pools, health: &Health) -
 where
     F: Future<Output = Result<(), BoxError>>,
 {
-    // The probe would get no connection, and would say nothing about the release or the database.
-    if is_busy(&pools.shared)
-        && let Ok(true) = with_timeout(PING_TIMEOUT, is_writable(&pools.background)).await
-    {
-        health.recover(CONNECTIONS);
-        health.recover(REQUESTS);
+    // The probe would take seconds to get no connection. A new instance must queue for one all the same.
+    if !health.is_failing(PROBE) && recover_if_only_busy(pools, health).await {
         return false;
     }
     let attempt = || {
@@ -71,6 +67,11 @@ where
         .await
         .err()
         .map(|error| (error_chain(&*error), DbErrorClass::of(&*error)));
+    if let Some((_, Some(DbErrorClass::Unavailable))) = failure
+        && recover_if_only_busy(pools, health).await
+    {
+        return false;
+    }
     // At a connection limit, the probe may get no connection while requests work on those that are
     // open. Refusing them would turn a slow service into an outage.
     let is_full = pools.is_database_full.load(Ordering::Relaxed);
@@ -96,6 +97,17 @@ where
         Some((reason, class)) => health.report_failure(REQUESTS, reason, *class),
     }
     failure.is_none()
+}
+
+/// Ends the failures of requests and returns true, if all connections are in use but the database works.
+async fn recover_if_only_busy(pools: &Pools, health: &Health) -> bool {
+    let ping = with_timeout(PING_TIMEOUT, is_writable(&pools.background));
+    let is_only_busy = is_busy(&pools.shared) && matches!(ping.await, Ok(true));
+    if is_only_busy {
+        health.recover(CONNECTIONS);
+        health.recover(REQUESTS);
+    }
+    is_only_busy
 }
 
 #[cfg(test)]

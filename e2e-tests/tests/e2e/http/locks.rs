@@ -8,6 +8,7 @@ use std::time::Duration;
 use e2e_tests::Service;
 use futures::future::join_all;
 use reqwest::RequestBuilder;
+use serde_json::Value;
 use sqlx::{AssertSqlSafe, PgPool, SqlSafeStr};
 use test_support::requests::send_repeating_503;
 use test_support::things::run;
@@ -17,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::http::{order_of, send, start_without_broker};
+use crate::support::http::{await_listening, order_of, send, start_without_broker};
 use crate::support::orders::stall_new_orders;
 
 /// Shorter than the statement timeout of 30 s, which would free the connections in any case.
@@ -142,33 +143,6 @@ async fn the_cancellations_of_a_locked_order_delay_no_other_order() {
 }
 
 #[tokio::test]
-#[ignore = "needs a database that does not pause"]
-async fn a_busy_row_serves_a_burst_without_a_503_across_a_network() {
-    for group_commit in ["on", "off"] {
-        let database = new_database("busy_row").await.unwrap();
-        let (url, proxy) = Proxy::of(&database).await.unwrap();
-        let broker = format!("nats://127.0.0.1:{}", free_port());
-        let settings = [
-            ("DATABASE_URL", &*url),
-            ("NATS_URL", &broker),
-            ("GROUP_COMMIT", group_commit),
-        ];
-        let service = Service::start("order-service", &settings).await.unwrap();
-        await_ready(&service).await;
-        let db = PgPool::connect(&database).await.unwrap();
-        run(&db, STOCK_AND_CREDIT).await;
-        proxy.delay(Proxy::BETWEEN_ZONES);
-
-        let responses = join_all((0..200).map(|_| send(new_order(&service)))).await;
-
-        // The trigger's refusal is an error of the service.
-        let count = |status| responses.iter().filter(|it| it.status == status).count();
-        assert_eq!([201, 500, 503].map(count), [150, 50, 0], "{group_commit}");
-        await_rows(&db, "SELECT units FROM stock", &["0"]).await;
-    }
-}
-
-#[tokio::test]
 #[ignore = "long drill"]
 async fn an_instance_whose_writes_hold_all_their_connections_stays_ready() {
     let (service, db) = start("off").await;
@@ -185,4 +159,62 @@ async fn an_instance_whose_writes_hold_all_their_connections_stays_ready() {
 
     let ready = timeout(WAIT_TIMEOUT / 6, await_ready(&service)).await;
     ready.expect("the instance is ready while its connections are busy");
+}
+
+/// These tests accept no 503, which a pause of the machine would cause.
+mod nightly {
+    use super::*;
+
+    #[tokio::test]
+    #[ignore = "needs the machine to itself"]
+    async fn a_busy_row_serves_a_burst_without_a_503_across_a_network() {
+        for group_commit in ["on", "off"] {
+            let database = new_database("busy_row").await.unwrap();
+            let (url, proxy) = Proxy::of(&database).await.unwrap();
+            let broker = format!("nats://127.0.0.1:{}", free_port());
+            let settings = [
+                ("DATABASE_URL", &*url),
+                ("NATS_URL", &broker),
+                ("GROUP_COMMIT", group_commit),
+            ];
+            let service = Service::start("order-service", &settings).await.unwrap();
+            await_listening(&service).await;
+            await_ready(&service).await;
+            let db = PgPool::connect(&database).await.unwrap();
+            run(&db, STOCK_AND_CREDIT).await;
+            proxy.delay(Proxy::BETWEEN_ZONES);
+
+            let responses = join_all((0..200).map(|_| send(new_order(&service)))).await;
+
+            // The trigger's refusal is an error of the service.
+            let count = |status| responses.iter().filter(|it| it.status == status).count();
+            assert_eq!([201, 500, 503].map(count), [150, 50, 0], "{group_commit}");
+            await_rows(&db, "SELECT units FROM stock", &["0"]).await;
+        }
+    }
+
+    #[tokio::test]
+    #[ignore = "needs the machine to itself"]
+    async fn others_succeed_at_their_first_try_while_clients_keep_repeating_what_is_locked() {
+        let (service, db) = start("on").await;
+        run(&db, STOCK_AND_CREDIT).await;
+        let order = send(new_order(&service)).await.json();
+        let cancel = |order: &Value| {
+            let id = order["id"].as_str().unwrap();
+            http_client().post(service.url(&format!("/orders/{id}/cancel")))
+        };
+        let lock = "BEGIN; SELECT FROM credit FOR UPDATE; SELECT FROM orders FOR UPDATE";
+        let _lock = db.begin_with(lock).await.unwrap();
+
+        let mut waiting = JoinSet::new();
+        for _ in 0..20 {
+            waiting.spawn(send(post(&service, Uuid::from_u128(0x42), "key")));
+            waiting.spawn(send(cancel(&order)));
+            for placed in join_all((0..5).map(|_| send(new_order(&service)))).await {
+                assert_eq!(placed.status, 201, "{placed:?}");
+                assert_eq!(send(cancel(&placed.json())).await.status, 200);
+            }
+            sleep(Duration::from_millis(300)).await;
+        }
+    }
 }

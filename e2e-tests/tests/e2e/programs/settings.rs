@@ -39,7 +39,13 @@ pub async fn databases_of_a_role(settings: &[(&str, &str)]) -> [[String; 2]; 2] 
         &format!("CREATE ROLE {role} LOGIN PASSWORD 'secret'"),
     )
     .await;
+    let version = sqlx::query_scalar("SELECT current_setting('server_version_num')::int");
+    let version: i32 = version.fetch_one(&admin).await.unwrap();
     for (name, value) in settings {
+        // From version 19 on, nobody can turn this setting off.
+        if *name == "standard_conforming_strings" && version >= 19_00_00 {
+            continue;
+        }
         run(&admin, &format!("ALTER ROLE {role} SET {name} = {value}")).await;
     }
     let mut of_tests = Vec::new();

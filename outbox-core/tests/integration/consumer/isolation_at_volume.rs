@@ -145,7 +145,7 @@ impl Scenario {
         }
     }
 
-    /// Each instance has the four connections that a service gives to its consumers.
+    /// Each instance has only four connections for its consumers.
     async fn start_instances(
         &self,
         transactions: Transactions,

@@ -98,7 +98,7 @@ struct Application {
 }
 
 impl Application {
-    /// The consumer gets the four connections that service-kit gives it by default.
+    /// The consumer gets only four connections.
     async fn new(transactions: Transactions, schema: &str) -> Self {
         let Inbox {
             db, subscription, ..
