@@ -480,9 +480,20 @@ async fn without_its_gateway_the_service_starts_and_serves_reads_and_an_operator
         2
     );
     let first = format!("order/{}", orders[0].id);
-    ctl.json(&["parked", "discard", "--aggregate", &first, "--yes"])
-        .await;
-    let retried = ctl.json(&["parked", "retry", "--all", "--yes"]).await;
+    // outboxctl refuses an event while the consumer is trying it, and tells the operator to wait.
+    let between_attempts = async |command: &[&str]| {
+        eventually(WAIT_TIMEOUT, "no attempt is running", async || {
+            let output = ctl.run(&[command, &["--yes", "--json"]].concat()).await;
+            if output.code == 0 {
+                Ok(output.json())
+            } else {
+                Err(output)
+            }
+        })
+        .await
+    };
+    between_attempts(&["parked", "discard", "--aggregate", &first]).await;
+    let retried = between_attempts(&["parked", "retry", "--all"]).await;
     assert_eq!(retried["result"]["resolved"].as_array().unwrap().len(), 1);
     let _gateway = MockGateway::start_at(port, |_| Reply::Done).await;
     pair.await_status(orders[1].id, "paid").await;
