@@ -2,10 +2,6 @@
 
 use std::process::ExitCode;
 
-/// The service allocates many small values for each event, which this allocator does faster.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 fn main() -> ExitCode {
     payment_service::run()
 }
