@@ -12,7 +12,7 @@ use test_support::things::{TestRelay, broker, drain, run, take_messages};
 use test_support::{Nats, await_rows, run_grants};
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::load::{await_more_paid_orders, under_load};
+use crate::support::load::{Clients, await_more_paid_orders};
 use crate::support::nats_users::{ALL_USERS, config_with, pair_with_users};
 use crate::support::orders::place_orders;
 
@@ -50,8 +50,9 @@ async fn a_message_that_somebody_has_pulled_by_hand_is_found_under_traffic() {
     let pair = pair_with_users(nats).start().await;
     let operator = Operator::of(&pair).await;
 
-    // Each `under_load` places ten orders a second.
-    let drill = under_load(&pair, async {
+    // Each `run` places up to ten orders a second.
+    let clients = Clients::paced();
+    let drill = clients.run(&pair, async {
         await_more_paid_orders(&pair).await;
         // The reconciler's first pass delivers everything again, and would repair the loss.
         await_checkpoint(&pair).await;
@@ -64,7 +65,7 @@ async fn a_message_that_somebody_has_pulled_by_hand_is_found_under_traffic() {
 
         operator.find_and_repair(1).await;
     });
-    let (placed, (more, ())) = under_load(&pair, drill).await;
+    let (placed, (more, ())) = clients.run(&pair, drill).await;
 
     pair.assert_guarantees(&(&placed.orders | &more.orders))
         .await;

@@ -8,7 +8,7 @@ use e2e_tests::{Pair, PairBuilder};
 use futures::stream::{FuturesUnordered, StreamExt};
 use reqwest::{Client, RequestBuilder};
 use test_support::rows::count;
-use test_support::{eventually, http_client};
+use test_support::{await_rows, eventually, http_client};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use uuid::Uuid;
 
@@ -19,6 +19,9 @@ const ORDER_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Without a bound, a slow machine would get a growing backlog, which makes it slower still.
 const MAX_IN_FLIGHT: usize = 16;
+
+/// How many orders may be pending before [`Clients::paced`] place the next one.
+const MAX_PENDING: usize = 20;
 
 /// A 503 comes within the timeouts for a connection and a lock. A success takes as long as its
 /// round trips.
@@ -47,6 +50,7 @@ pub async fn under_load<T>(pair: &Pair, fault: impl Future<Output = T>) -> (Plac
 /// The clients of [`under_load`], for a test that watches their counters.
 pub struct Clients {
     http: Client,
+    is_paced: bool,
     /// Responses with 503.
     pub rejections: AtomicUsize,
     /// Retries that found their order committed.
@@ -57,8 +61,18 @@ impl Clients {
     pub fn new() -> Self {
         Self {
             http: http_client(),
+            is_paced: false,
             rejections: AtomicUsize::new(0),
             replayed: AtomicUsize::new(0),
+        }
+    }
+
+    /// Clients that slow down while the payments are behind. A test that waits for the consumers under
+    /// load needs these, because on a busy machine the backlog would grow for as long as it waits.
+    pub fn paced() -> Self {
+        Self {
+            is_paced: true,
+            ..Self::new()
         }
     }
 
@@ -80,7 +94,7 @@ impl Clients {
                 Some(id) = in_flight.next() => { orders.insert(id); }
                 _ = pace.tick(), if in_flight.len() < MAX_IN_FLIGHT => {
                     let (url, number) = targets.next().expect("they go round");
-                    in_flight.push(self.place(url, number % 4 == 0));
+                    in_flight.push(self.place(pair, url, number % 4 == 0));
                 }
             }
         };
@@ -96,7 +110,12 @@ impl Clients {
         )
     }
 
-    async fn place(&self, orders_url: &str, is_cancelled: bool) -> Uuid {
+    async fn place(&self, pair: &Pair, orders_url: &str, is_cancelled: bool) -> Uuid {
+        if self.is_paced {
+            let has_room =
+                format!("SELECT count(*) < {MAX_PENDING} FROM orders WHERE status = 'pending'");
+            await_rows(&pair.orders_db, &has_room, &["t"]).await;
+        }
         let key = Uuid::new_v4().to_string();
         let order = order_of(Uuid::new_v4());
         let place = || {
