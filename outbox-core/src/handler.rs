@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use tokio::time::timeout;
 use tracing::{Instrument, Span};
 
-use crate::consumer::database_epoch::{EarlierCalls, EpochSource};
 use crate::db::DbErrorClass;
+use crate::db::database_epoch::{EarlierCalls, EpochSource};
 use crate::event::Envelope;
 use crate::outbox::{self, Transaction, ensure_open};
 use crate::telemetry::health::error_chain;

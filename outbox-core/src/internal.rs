@@ -14,6 +14,7 @@ pub use crate::cdc::{
 pub use crate::consumer::handlers::Ignored;
 pub use crate::consumer::view::View;
 pub use crate::db::interval;
+pub use crate::gauges::Gauges;
 pub use crate::recovery::check::{Check, ReconcileError, read_database_epoch};
 pub use crate::recovery::inbox::InboxCheck;
 pub use crate::recovery::outbox::OutboxCheck;
@@ -22,6 +23,5 @@ pub use crate::relay::notify::{forward_wakeups, notify_relays};
 pub use crate::relay::outbox_row::OutboxRow;
 pub use crate::retention::Retention;
 pub use crate::runtime::Task;
-pub use crate::telemetry::gauges::Gauges;
 #[cfg(feature = "crash-points")]
 pub use crate::util::crash::reached;

@@ -24,27 +24,29 @@ pub mod nats;
 pub mod telemetry;
 mod util;
 
-// You can read the main path without these modules. Two of them run in the background all the same,
-// because `Runtime` starts them: `recovery` deals with data that the database or the broker has
-// lost, and `retention` deletes old rows.
+// You can read the main path without these modules, because only `runtime` imports them. It starts
+// them in the background: `recovery` deals with data that the database or the broker has lost,
+// `retention` deletes old rows, `gauges` measures the backlog, and `rebuild` fills a projection again.
 #[cfg(feature = "admin")]
 #[doc(hidden)]
 pub mod admin;
 #[cfg(feature = "cdc")]
 pub mod cdc;
+mod gauges;
 #[doc(hidden)]
 pub mod internal;
+mod rebuild;
 #[doc(hidden)]
 pub mod recovery;
 mod retention;
 pub mod testing;
 pub mod timeouts;
 
-pub use crate::consumer::database_epoch::EarlierCalls;
 pub use crate::consumer::handlers::Handlers;
 pub use crate::consumer::limits::CallLimits;
 pub use crate::consumer::step::Outcome;
 pub use crate::consumer::subscription::{Progress, Start, Subscription};
+pub use crate::db::database_epoch::EarlierCalls;
 pub use crate::db::migrate::migrate;
 pub use crate::db::preflight::SetupError;
 pub use crate::db::{WriteRefusal, column, with_db_timeout};

@@ -71,10 +71,10 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::config::{ConfigError, ConsumerConfig, ensure};
-use crate::consumer::database_epoch::EpochSource;
 use crate::consumer::handlers::{CallResult, ErasedHandler, HandlerFuture};
 use crate::consumer::subscription::TIMEOUTS;
 use crate::consumer::{Consumer, Handlers, Subscription};
+use crate::db::database_epoch::EpochSource;
 use crate::db::{begin_indexed, interval, with_db_timeout};
 use crate::event::{AggregateId, CAUSED_BY_MESSAGE, DomainEvent, Envelope};
 use crate::handler::HandlerError;

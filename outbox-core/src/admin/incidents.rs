@@ -84,7 +84,7 @@ pub async fn resolve_incidents(
         incidents,
         lost_changes: Vec::new(),
     };
-    if kind == crate::recovery::incidents::IncidentKind::OutboxRolledBack.as_ref() {
+    if kind == crate::db::incidents::IncidentKind::OutboxRolledBack.as_ref() {
         report.lost_changes = sqlx::query_as(LOST_CHANGES).fetch_all(&mut *tx).await?;
         resolve_lost_changes(&mut tx, None).await?;
     }

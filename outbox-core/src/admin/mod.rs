@@ -68,5 +68,5 @@ pub use timeouts::{
 };
 pub use unhandled::{Unhandled, unhandled};
 
-pub use crate::recovery::incidents::IncidentKind;
-pub use crate::telemetry::gauges::OldTransaction;
+pub use crate::db::incidents::IncidentKind;
+pub use crate::gauges::OldTransaction;

@@ -11,8 +11,8 @@ use super::error::OperatorError;
 use super::impact::{Impact, count_selected, fetch_impact};
 use super::operator::Operator;
 use super::selection::{Selection, selected};
+use crate::db::incidents::is_in_accepted_purge;
 use crate::db::interval;
-use crate::recovery::incidents::is_in_accepted_purge;
 use crate::relay::outbox_row::OutboxRow;
 
 /// A position in the outbox, in the order of aggregate and sequence. The next page begins after it.

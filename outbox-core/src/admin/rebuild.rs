@@ -1,5 +1,5 @@
 //! Starts the rebuild of a projection by emptying its tables and its inbox. The running service
-//! then applies the stream again: see `recovery::rebuild`.
+//! then applies the stream again: see `crate::rebuild`.
 //!
 //! Emptying the tables cannot be undone, so most of this module checks first that the stream still
 //! has every event. If event 1 of order 42 had expired, that order would never come back.
@@ -16,8 +16,8 @@ use super::error::OperatorError;
 use super::operator::{DryRun, Operator};
 use crate::event::{AggregateId, Envelope};
 use crate::nats::broker::Broker;
+use crate::nats::scan::scan;
 use crate::nats::subject;
-use crate::recovery::check::scan;
 
 /// What a rebuild does.
 #[derive(Debug, Serialize)]

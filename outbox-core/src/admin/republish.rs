@@ -105,7 +105,7 @@ pub async fn republish(
                      The incident stays open until you resolve it, as docs/runbook.md#messages_missed describes"
                 ));
             } else if starts_midway {
-                // Only the open incident keeps `recovery::start` from taking a parked event 4 for
+                // Only the open incident keeps `consumer::start` from taking a parked event 4 for
                 // the first one of its aggregate. If we resolved the incident before the copy of
                 // event 3 had arrived, the inbox would drop that copy as a duplicate.
                 result.unrepaired.push(format!(
@@ -126,9 +126,9 @@ pub async fn republish(
         missing.retain(|id| !requeued.contains(id));
         requeue(operator, name, &missing, cutoffs[0], dry_run).await?;
         if dry_run == DryRun::No {
-            crate::recovery::incidents::resolve(
+            crate::db::incidents::resolve(
                 &operator.db,
-                crate::recovery::incidents::IncidentKind::StreamPurged,
+                crate::db::incidents::IncidentKind::StreamPurged,
                 name,
             )
             .await?;

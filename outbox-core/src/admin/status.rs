@@ -11,8 +11,8 @@ use super::hooks;
 use super::incidents::{INCIDENTS, Incident};
 use super::operator::Operator;
 use super::unhandled::{Unhandled, explained_parked_events, unhandled};
+use crate::gauges::{OldTransaction, oldest_transaction};
 use crate::outbox::states::with_states;
-use crate::telemetry::gauges::{OldTransaction, oldest_transaction};
 
 /// How many blocked aggregates, gaps and types without a handler a [`Status`] lists.
 pub const MAX_LISTED: usize = 20;

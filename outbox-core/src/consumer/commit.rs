@@ -15,12 +15,12 @@ use super::called_event::CalledEvent;
 use super::distance::Distance;
 use super::handlers::{CallResult, Handlers};
 use super::inbox;
+use super::restore_guard::RestoreGuard;
 use super::step::{Obstacle, Outcome, Step};
 use crate::crash_point;
 use crate::handler::HandlerError;
 use crate::outbox::barrier::Writer;
 use crate::outbox::{Outbox, Transaction};
-use crate::recovery::guard::RestoreGuard;
 use crate::util::bulkhead::Bulkhead;
 use crate::util::wakeup::Wakeup;
 

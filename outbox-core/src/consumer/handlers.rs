@@ -18,10 +18,10 @@ use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use tracing::{Instrument, Span};
 
-use super::database_epoch::EpochSource;
 use super::limits::CallLimits;
 use super::view::View;
 use crate::config::{ConfigError, ensure};
+use crate::db::database_epoch::EpochSource;
 use crate::event::{DomainEvent, Envelope};
 use crate::handler::{ExternalHandler, Handler, HandlerError, Received};
 use crate::nats::wire::UNORDERED_PREFIX;

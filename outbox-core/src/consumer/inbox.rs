@@ -313,7 +313,7 @@ pub struct Advanced {
     pub restore: RestoreSigns,
 }
 
-/// What `recovery::guard` needs to know. You can read the main path without these fields.
+/// What `consumer::restore_guard` needs to know. You can read the main path without these fields.
 #[derive(FromRow)]
 pub struct RestoreSigns {
     /// The database epoch of this transaction.

@@ -19,11 +19,11 @@ use super::parked_store::{self, ParkedReason, Wait};
 use super::step::{ConsumerError, Obstacle, Outcome, Step};
 use super::subscription::Subscription;
 use super::{aggregate_batch, dead_letters};
+use crate::db::incidents::{self, IncidentKind, LostRange};
 use crate::db::with_db_timeout;
 use crate::event::WireMessage;
 use crate::outbox::barrier::Writer;
 use crate::outbox::{Error, Transaction};
-use crate::recovery::incidents::{self, IncidentKind, LostRange};
 
 /// How long the transaction that stores a dead letter waits for the row of the aggregate. The
 /// timeout is long because giving up is expensive: the message would be delivered again, and a call

@@ -1,11 +1,13 @@
 //! Tools for PostgreSQL that the outbox, the relay and the consumer share: migrations and the checks
-//! before them, timeouts, the classification of errors, and a batcher that lets concurrent calls
-//! share one commit.
+//! before them, timeouts, the classification of errors, the records of restarts and of lost data, and
+//! a batcher that lets concurrent calls share one commit.
 
 pub(crate) mod background_pool;
 pub(crate) mod batcher;
 pub(crate) mod begin;
+pub(crate) mod database_epoch;
 mod error_class;
+pub(crate) mod incidents;
 pub(crate) mod lease;
 mod live_connection;
 pub(crate) mod migrate;

@@ -5,6 +5,7 @@
 
 pub(crate) mod broker;
 pub(crate) mod message;
+pub(crate) mod scan;
 pub(crate) mod settings;
 pub(crate) mod stream;
 pub(crate) mod subject;

@@ -15,7 +15,8 @@
 use sqlx::PgConnection;
 use uuid::{Builder, Uuid, Version};
 
-use super::{Error, NewEvent};
+use super::Error;
+use super::insert::NewEvent;
 use crate::db::column;
 use crate::event::AggregateId;
 

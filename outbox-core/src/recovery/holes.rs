@@ -20,9 +20,9 @@ use sqlx::PgPool;
 use tokio::time::Instant;
 
 use super::check::ReconcileError;
+use crate::db::incidents::{self, IncidentKind, LostRange, is_in_accepted_purge};
 use crate::db::{begin_indexed, column, with_db_timeout};
 use crate::nats::broker::BrokerError;
-use crate::recovery::incidents::{self, IncidentKind, LostRange, is_in_accepted_purge};
 
 /// The shortest time between two fetches of the list. In a shop that erases many customers, the
 /// list has 100,000 entries, and changes between any two passes.

@@ -27,21 +27,22 @@ use async_nats::jetstream::stream;
 use futures::TryStreamExt;
 use time::OffsetDateTime;
 
-use super::check::{Check, ReconcileError, clear_stale_failures, scan, scan_stored};
+use super::check::{Check, ReconcileError, clear_stale_failures};
 use super::checkpoint::{Checkpoint, Checkpoints};
 use super::inbox_pass::{self, Continuity, Pass, Positions};
-use super::start::{admit_first_events, last_before_start};
-use crate::consumer::database_epoch::record_database_epoch;
 use crate::consumer::filter::MessageFilter;
 use crate::consumer::inbox::{self, Verdict};
+use crate::consumer::start::{admit_first_events, last_before_start};
 use crate::consumer::{Consumer, Start, durable};
+use crate::db::database_epoch::record_database_epoch;
+use crate::db::incidents::{self, IncidentKind, LostRange};
 use crate::db::{Timestamp, with_db_timeout};
 use crate::event::{Envelope, WireMessage};
 use crate::nats::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
 use crate::nats::message::StoredMessage;
+use crate::nats::scan::{scan, scan_stored};
 use crate::nats::subject;
 use crate::outbox::Outbox;
-use crate::recovery::incidents::{self, IncidentKind, LostRange};
 
 /// How long a pass waits after the consumer has asked for one. The acks of earlier messages arrive
 /// meanwhile, so that the pass can move the checkpoint past the event that was just parked.
@@ -581,7 +582,14 @@ impl Check for InboxCheck {
         self.conditions = Some(conditions);
 
         if self.starts_midway()
-            && admit_first_events(&self.checkpoints, pass.complete_up_to, database_epoch).await?
+            && admit_first_events::<ReconcileError>(
+                &self.checkpoints.db,
+                &broker,
+                self.consumer.subscription(),
+                pass.complete_up_to,
+                database_epoch,
+            )
+            .await?
         {
             self.consumer.wake_parked_loop();
         }

@@ -13,26 +13,22 @@
 //! database are consistent. A restore rolls the checkpoints back too, and the reconciler compares
 //! everything after the last valid one.
 //!
-//! Four modules protect the data meanwhile. `peers` keeps a copy of the database from doing any
-//! work, `epoch` decides when writes may go on after a restart or a restore, `guard` makes a handler
-//! that runs again repeat its first effect, and `lost_change` holds back the timeouts of an aggregate
-//! that lacks a change.
+//! Three modules protect the data meanwhile. `peers` keeps a copy of the database from doing any
+//! work, `epoch` decides when writes may go on after a restart or a restore, and `lost_change` holds
+//! back the timeouts of an aggregate that lacks a change. In the consumer, `restore_guard` makes a
+//! handler that runs again repeat its first effect.
 
 pub(crate) mod check;
 mod checkpoint;
 pub(crate) mod epoch;
-pub(crate) mod guard;
 pub(crate) mod holes;
 pub(crate) mod inbox;
 mod inbox_pass;
-pub(crate) mod incidents;
 pub(crate) mod lost_change;
 pub(crate) mod outbox;
 pub(crate) mod peers;
-pub(crate) mod rebuild;
 pub(crate) mod repair;
 mod shared;
-mod start;
 pub(crate) mod stream;
 
 use std::time::Duration;

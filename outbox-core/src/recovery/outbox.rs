@@ -21,17 +21,18 @@ use serde::de::IgnoredAny;
 use sqlx::types::Json;
 use tokio::time::sleep;
 
-use super::check::{Check, ReconcileError, scan, while_connected};
+use super::check::{Check, ReconcileError, while_connected};
 use super::checkpoint::Checkpoints;
 use super::epoch::{Epoch, FirstComparison};
 use super::repair::Repairers;
 use super::stream::{last_published, retention_watermark};
+use crate::db::incidents::{self, IncidentKind, LostRange};
 use crate::db::{Timestamp, column, with_db_timeout};
 use crate::event::{Envelope, StreamSpec, WireMessage};
 use crate::nats::broker::BrokerError;
+use crate::nats::scan::scan;
 use crate::nats::stream::OutboxStream;
 use crate::outbox::Outbox;
-use crate::recovery::incidents::{self, IncidentKind, LostRange};
 
 /// Health component that fails while lost changes are unresolved, or cannot be looked for.
 const OUTBOX: &str = "outbox";

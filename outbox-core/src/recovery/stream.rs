@@ -22,12 +22,12 @@ use uuid::Uuid;
 
 use super::check::{Check, ReconcileError, clear_stale_failures, while_connected};
 use super::holes::HoleCheck;
+use crate::db::incidents::{self, IncidentKind, LostRange};
 use crate::db::{Timestamp, column, execute_indexed, interval, with_db_timeout};
 use crate::nats::broker::BrokerError;
 use crate::nats::settings;
 use crate::nats::stream::{OutboxStream, max_age};
 use crate::nats::wire::EVENT_ID;
-use crate::recovery::incidents::{self, IncidentKind, LostRange};
 use crate::relay::Relay;
 use crate::relay::publish::PUBLISHING;
 use crate::telemetry::health::{Health, error_chain};

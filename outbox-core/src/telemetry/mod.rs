@@ -13,7 +13,6 @@
 //! `trace=trace` to your filter, because `trace` is the target of the spans. You then also get a span
 //! for each publish, and the attributes of OpenTelemetry's messaging conventions.
 
-pub(crate) mod gauges;
 pub(crate) mod health;
 #[doc(hidden)]
 pub mod metric;

@@ -14,12 +14,12 @@ use super::service::{AuditedService, CLOCK_SKEW};
 use crate::admin::error::OperatorError;
 use crate::admin::stream_messages::{event_id, scan_headers};
 use crate::admin::stream_status::stream_status;
+use crate::db::incidents::is_in_accepted_purge;
 use crate::db::{Timestamp, column, interval};
 use crate::event::{StreamSpec, WireMessage};
 use crate::nats::broker::{Broker, BrokerError};
 use crate::nats::subject;
 use crate::outbox::states::with_states;
-use crate::recovery::incidents::is_in_accepted_purge;
 
 /// Compares the events of `producer` with its stream, and with their effects in those `services`
 /// that consume it.

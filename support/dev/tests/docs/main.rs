@@ -2,6 +2,7 @@
 
 mod asyncapi;
 mod known;
+mod layers;
 mod log_filters;
 mod names;
 mod page;

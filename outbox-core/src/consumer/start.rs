@@ -14,20 +14,21 @@
 use std::collections::HashMap;
 
 use futures::TryStreamExt;
+use sqlx::PgPool;
 use time::OffsetDateTime;
 
-use super::check::{ReconcileError, scan};
-use super::checkpoint::Checkpoints;
+use super::Subscription;
 use crate::db::with_db_timeout;
 use crate::event::Envelope;
 use crate::nats::broker::{Broker, BrokerError};
+use crate::nats::scan::scan;
 
 /// How many messages after the checkpoint `admit_first_events` reads at most.
 const MAX_LOOKAHEAD: u64 = 2_000;
 
 /// Returns the sequence of the last message that the broker stored before `start`, or 0 if the
 /// stream has none. This is a binary search over the sequences up to `last`.
-pub(super) async fn last_before_start(
+pub async fn last_before_start(
     broker: &Broker,
     stream: &str,
     start: OffsetDateTime,
@@ -46,17 +47,14 @@ pub(super) async fn last_before_start(
 
 /// Admits each parked event that is the first one of its aggregate after the start. Returns true if
 /// it has admitted any, so that the caller can wake the parked loop.
-pub(super) async fn admit_first_events(
-    checkpoints: &Checkpoints,
+pub async fn admit_first_events<E: From<sqlx::Error> + From<BrokerError>>(
+    db: &PgPool,
+    broker: &Broker,
+    subscription: &Subscription,
     checkpoint: u64,
     database_epoch: &str,
-) -> Result<bool, ReconcileError> {
-    let Checkpoints {
-        db,
-        broker,
-        reader,
-        stream,
-    } = checkpoints;
+) -> Result<bool, E> {
+    let reader = &subscription.durable;
     let last: Option<i64> =
         with_db_timeout(sqlx::query_scalar(LAST_WAITING).bind(reader).fetch_one(db)).await?;
     let Some(last) = last else { return Ok(false) };
@@ -66,7 +64,7 @@ pub(super) async fn admit_first_events(
     let mut first_events = HashMap::new();
     let mut chunks = scan(
         broker,
-        stream,
+        &subscription.stream.name,
         checkpoint + 1..=(last as u64).min(checkpoint + MAX_LOOKAHEAD),
     );
     while let Some(messages) = chunks.try_next().await? {

@@ -9,7 +9,7 @@
 //! - An event that is older than the current epoch may have had calls that nothing records.
 //!   [`EarlierCalls`] tells the handler so.
 //! - If the epoch changes between a call and its commit, the event is retried: see
-//!   `recovery::guard`.
+//!   `consumer::restore_guard`.
 
 use std::sync::Arc;
 use std::time::Instant;

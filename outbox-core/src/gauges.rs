@@ -11,10 +11,10 @@ use strum::VariantNames;
 
 use crate::consumer::Subscription;
 use crate::consumer::parked_store::ParkedReason;
+use crate::db::incidents::IncidentKind;
 use crate::db::with_db_timeout;
 use crate::nats::broker::{Broker, BrokerError};
 use crate::outbox::states::with_states;
-use crate::recovery::incidents::IncidentKind;
 use crate::telemetry::health::Health;
 use crate::telemetry::metric;
 use crate::util::sync::lock;

@@ -15,17 +15,18 @@ use futures::TryStreamExt;
 use sqlx::PgPool;
 use uuid::Uuid;
 
-use super::check::{Check, ReconcileError, scan};
 use crate::consumer::Consumer;
-use crate::consumer::database_epoch::EpochSource;
 use crate::consumer::filter::MessageFilter;
 use crate::consumer::handlers::{CallResult, ErasedHandler, HandlerFuture};
+use crate::db::database_epoch::EpochSource;
+use crate::db::incidents::{self, IncidentKind, LostRange};
 use crate::db::with_db_timeout;
 use crate::event::Envelope;
 use crate::handler::HandlerError;
 use crate::nats::broker::Broker;
+use crate::nats::scan::scan;
 use crate::outbox::Transaction;
-use crate::recovery::incidents::{self, IncidentKind, LostRange};
+use crate::recovery::check::{Check, ReconcileError};
 
 /// The progress is stored after this many messages, so an interrupted rebuild repeats at most one
 /// batch. The inbox drops the repeated events as duplicates.

@@ -11,8 +11,8 @@ use std::collections::HashMap;
 use sqlx::{FromRow, PgConnection};
 use uuid::Uuid;
 
-use crate::consumer::called_event::CalledEvent;
-use crate::consumer::inbox::RestoreSigns;
+use super::called_event::CalledEvent;
+use super::inbox::RestoreSigns;
 use crate::event::AggregateId;
 use crate::handler::HandlerError;
 use crate::outbox::{Transaction, derived};
