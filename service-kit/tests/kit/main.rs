@@ -26,7 +26,7 @@ mod streams;
 use rustix::process::Signal;
 use serde_json::json;
 use test_support::things::WAIT_TIMEOUT;
-use test_support::{Nats, RequestBuilder, Service, TEMPLATE, eventually, new_database};
+use test_support::{Nats, RequestBuilder, Service, TEMPLATE, eventually, new_database_of};
 use uuid::Uuid;
 
 /// The two kinds of program that service-kit runs: a service, and a relay on its own.
@@ -51,7 +51,7 @@ async fn start_notes(settings: &[(&str, &str)]) -> (Service, Nats) {
 }
 
 async fn start(program: &str, nats: &Nats, settings: &[(&str, &str)]) -> Service {
-    let database = new_database("kit").await.unwrap();
+    let database = new_database_of(program).await.unwrap();
     let needed = [("DATABASE_URL", &*database), ("NATS_URL", nats.url())];
     Service::start(program, &[&needed, settings].concat())
         .await

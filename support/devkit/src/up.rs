@@ -92,6 +92,8 @@ impl Stack {
         }
         for service in &self.services {
             service.wait_until_ready(READY_TIMEOUT).await?;
+            let database = self.postgres.url(database_of(service.name()));
+            test_support::seed(service.name(), &database).await?;
         }
         Ok(())
     }

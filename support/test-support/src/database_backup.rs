@@ -116,7 +116,7 @@ async fn execute(admin: &mut PgConnection, sql: String) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn database_name(url: &str) -> anyhow::Result<String> {
+pub(crate) fn database_name(url: &str) -> anyhow::Result<String> {
     Ok(url
         .parse::<reqwest::Url>()?
         .path()

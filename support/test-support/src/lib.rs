@@ -75,6 +75,7 @@ mod host;
 mod http;
 mod kubernetes;
 mod logs;
+mod migrated;
 mod nats;
 mod nats_store;
 mod neighbours;
@@ -110,6 +111,7 @@ pub use {
     host::{build_folder, cache_folder, free_port, is_free, private_folder, tail, target_folder},
     kubernetes::Kubernetes,
     logs::{new_log, short_path},
+    migrated::{new_database_of, new_migrated_database, seed},
     nats::Nats,
     nats_store::StoreBackup,
     node::node_with,

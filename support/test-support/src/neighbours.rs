@@ -23,7 +23,8 @@ pub(crate) fn provide_streams(
     nats_url: Option<&str>,
 ) -> anyhow::Result<JoinSet<()>> {
     let mut tasks = JoinSet::new();
-    let Some(url) = nats_url.filter(|_| PAIR.contains(&program)) else {
+    let Some(url) = nats_url.filter(|_| PAIR.contains(&program) || program == "own-provider")
+    else {
         return Ok(tasks);
     };
     for Contract { stream, .. } in Contract::all()? {

@@ -57,7 +57,8 @@ const SETTINGS: [&str; 4] = [
 ];
 
 /// The shared server is never crashed, and holds hundreds of databases that are used for seconds.
-const SHARED_SETTINGS: [&str; 4] = [
+const SHARED_SETTINGS: [&str; 5] = [
+    "shared_preload_libraries=plpgsql",
     "shared_buffers=32MB",
     "fsync=off",
     "full_page_writes=off",
@@ -81,15 +82,26 @@ static PASSWORD: LazyLock<String> = LazyLock::new(|| Uuid::new_v4().simple().to_
 pub struct Postgres {
     admin: Url,
     server: Server,
+    pub(crate) is_shared: bool,
 }
 
 impl Postgres {
     /// Returns the process-wide server, starting it on first use.
     pub async fn shared() -> anyhow::Result<&'static Self> {
         static SHARED: OnceCell<Postgres> = OnceCell::const_new();
-        SHARED
-            .get_or_try_init(|| Self::get_with(&SHARED_SETTINGS))
-            .await
+        let start = async || {
+            let threads = std::env::var("RUST_TEST_THREADS")
+                .ok()
+                .and_then(|it| it.parse().ok());
+            let connections = format!("max_connections={}", 100 * threads.unwrap_or(0).max(5));
+            let postgres =
+                Self::get_with(&[&SHARED_SETTINGS[..], &[&connections]].concat()).await?;
+            Ok(Self {
+                is_shared: true,
+                ..postgres
+            })
+        };
+        SHARED.get_or_try_init(start).await
     }
 
     /// Uses the configured external server, or starts one.
@@ -144,6 +156,7 @@ impl Postgres {
         let postgres = Self {
             admin: url.parse().context("the URL of PostgreSQL")?,
             server,
+            is_shared: false,
         };
         postgres.wait_until_ready().await?;
         Ok(postgres)
@@ -162,8 +175,27 @@ impl Postgres {
 
     /// Creates an empty database whose name begins with `prefix`, and returns its URL.
     pub async fn create_database(&self, prefix: &str) -> anyhow::Result<String> {
-        let name = format!("{prefix}_{}", Uuid::now_v7().simple());
-        self.ensure_database(&name).await
+        self.create_database_with(prefix, "").await
+    }
+
+    /// `options` are those of `CREATE DATABASE`.
+    pub(crate) async fn create_database_with(
+        &self,
+        prefix: &str,
+        options: &str,
+    ) -> anyhow::Result<String> {
+        let name = format!("{prefix:.30}_{}", Uuid::now_v7().simple());
+        let mut admin = self.connect().await?;
+        for statement in [
+            format!(r#"CREATE DATABASE "{name}" {options}"#),
+            // Otherwise a test that waits for a lock of its own would never end.
+            format!(r#"ALTER DATABASE "{name}" SET lock_timeout = '2min'"#),
+        ] {
+            sqlx::raw_sql(AssertSqlSafe(statement))
+                .execute(&mut admin)
+                .await?;
+        }
+        Ok(self.url(&name))
     }
 
     /// Creates the database unless it exists, and returns its URL.

@@ -8,7 +8,7 @@ use tokio::process::Command;
 
 use crate::requests::{send, try_send};
 use crate::things::WAIT_TIMEOUT;
-use crate::{Postgres, Service, eventually, free_port, http_client, program};
+use crate::{Service, eventually, free_port, http_client, new_database_of, program};
 
 /// A `DATABASE_URL` at which nothing listens. The password must appear in no output.
 pub const UNREACHABLE_DATABASE: (&str, &str) = (
@@ -58,11 +58,7 @@ pub fn text(bytes: &[u8]) -> String {
 
 /// Starts a service on a new database, and also returns that database's URL.
 pub async fn start_without_broker(name: &str, more: &[(&str, &str)]) -> (Service, String) {
-    let postgres = Postgres::shared().await.expect("there is a database");
-    let database = postgres
-        .create_database("lone")
-        .await
-        .expect("a database can be created");
+    let database = new_database_of(name).await.expect("there is a database");
     let broker = format!("nats://127.0.0.1:{}", free_port());
     let mut settings = vec![("DATABASE_URL", database.as_str()), ("NATS_URL", &broker)];
     settings.extend(more);

@@ -87,3 +87,22 @@ pub async fn columns_without_a_value(db: &PgPool, table: &str) -> Vec<String> {
     }
     without_a_value
 }
+
+/// Returns each row of the tables that are not the library's, as its table's name and its JSON, in
+/// sorted order. Times are left out, because they come from the clock.
+pub async fn rows_of_own_tables(db: &PgPool) -> Vec<String> {
+    let queries = "
+        SELECT format('SELECT concat(%L, to_jsonb(t) - %L::text[]) FROM %s t', attrelid::regclass || ' ',
+                      coalesce(array_agg(attname) FILTER (WHERE atttypid = 'timestamptz'::regtype), '{}'), attrelid::regclass)
+        FROM pg_attribute JOIN pg_class ON oid = attrelid
+        WHERE relkind = 'r' AND relnamespace NOT IN ('pg_catalog'::regnamespace, 'information_schema'::regnamespace)
+          AND relname NOT LIKE '\\_%migrations' AND relname <> ALL ($1)
+        GROUP BY attrelid";
+    let library = crate::things::database(crate::Postgres::shared().await.unwrap()).await;
+    let tables = sqlx::query_scalar("SELECT tablename::text FROM pg_tables");
+    let tables: Vec<String> = tables.fetch_all(&library).await.unwrap();
+    let queries = sqlx::query_scalar(queries).bind(tables).fetch_all(db);
+    let queries: Vec<String> = queries.await.unwrap();
+    let all = AssertSqlSafe(queries.join(" UNION ALL ") + " ORDER BY 1");
+    sqlx::query_scalar(all).fetch_all(db).await.unwrap()
+}

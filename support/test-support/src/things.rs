@@ -21,7 +21,7 @@ use outbox_core::{
 use serde::Serialize;
 use serde_json::{Value, json};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
-use sqlx::{Connection, PgConnection, PgPool, Row};
+use sqlx::{PgPool, Row};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -50,25 +50,15 @@ pub async fn broker(nats: &Nats, name: &str) -> Broker {
 
 /// A database with the shared tables, and nothing else.
 pub async fn database(postgres: &Postgres) -> PgPool {
-    let url = postgres
-        .create_database("things")
-        .await
-        .expect("a database can be created");
-    // A pool reports most failures to connect as a timeout, so a plain connection goes first.
-    let mut connection = PgConnection::connect(&url)
-        .await
-        .expect("it can be connected to");
-    outbox_core::db::migrations()
-        .run(&mut connection)
-        .await
-        .expect("it can be migrated");
-    connection.close().await.expect("the connection closes");
+    let migrate = async |db| Ok(outbox_core::db::migrations().run(&db).await?);
+    let url = postgres.create_migrated("things", migrate).await;
+    let url = url.expect("a database can be created");
     PgPoolOptions::new()
         .max_connections(20)
         .acquire_timeout(Duration::from_secs(10))
         .connect(&url)
         .await
-        .expect("a pool can connect too")
+        .expect("a pool can connect")
 }
 
 /// Superuser options for a replication connection.

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::WAIT_TIMEOUT;
-use crate::{Nats, new_database, wait_until};
+use crate::{Nats, new_migrated_database, wait_until};
 
 /// A real outbox with its relay, so that the audit can compare it with the tested service's inbox.
 #[derive(Debug)]
@@ -25,8 +25,8 @@ pub(super) struct Producer {
 
 impl Producer {
     pub async fn start(stream: &StreamSpec, nats: &Nats) -> anyhow::Result<Self> {
-        let db = PgPool::connect(&new_database("producer").await?).await?;
-        outbox_core::migrate(&db).await?;
+        let migrate = async |db| Ok(outbox_core::migrate(&db).await?);
+        let db = PgPool::connect(&new_migrated_database("producer", migrate).await?).await?;
         let outbox = Outbox::new(db.clone());
         let broker = Broker::connect(nats.url(), stream.service()).await?;
         // Short times, so that the relay publishes again soon after a crash of the broker.
