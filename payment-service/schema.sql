@@ -53,7 +53,7 @@ CREATE TABLE charge_intents (
     -- GATEWAY_PROCESSING_TIME has passed since this time.
     rejected_at        timestamptz,
 
-    -- The event's aggregate and sequence. With them, src/monitor.rs asks the inbox what has become
+    -- The event's aggregate and sequence. With them, src/gateway/monitor.rs asks the inbox what has become
     -- of the event.
     aggregate_id       text        NOT NULL,
     aggregate_sequence bigint      NOT NULL,
@@ -150,7 +150,7 @@ CREATE INDEX payments_by_charge ON payments USING hash (charge_id);
 -- Safeguards for the intents
 
 -- The settings with which an instance may record an intent and call the gateway. All rows name the same
--- account, for example with its old and its new API key. src/guard.rs explains how a row gets here.
+-- account, for example with its old and its new API key. src/gateway/guard.rs explains how a row gets here.
 CREATE TABLE accepted_gateways (
     -- The SHA-256 of the URL and the API key, or the word sandbox.
     fingerprint      text        PRIMARY KEY,

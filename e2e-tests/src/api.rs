@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use reqwest::{Client, RequestBuilder, Response, StatusCode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::json;
+use serde_json::{Value, json};
 use test_support::{Service, http_client};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
@@ -15,6 +15,13 @@ use uuid::Uuid;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 /// What the services ask for with `Retry-After`.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Returns the body of a `POST /orders` that costs exactly `amount`, by which the tests choose what the
+/// gateway answers. The tests, the demo and the benchmark all get their bodies here. The rows that a
+/// body refers to, such as products, belong in `order-service/dev.sql`.
+pub fn order_body(customer: Uuid, amount: i64, currency: &str) -> Value {
+    json!({"customer_id": customer, "total": {"amount": amount, "currency": currency}})
+}
 
 /// An amount in minor units of its currency.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -90,9 +97,8 @@ impl Api {
         currency: &str,
         payment_method: Option<&str>,
     ) -> anyhow::Result<Order> {
-        let total = json!({"amount": amount, "currency": currency});
-        let body =
-            json!({"customer_id": customer, "total": total, "payment_method": payment_method});
+        let mut body = order_body(customer, amount, currency);
+        body["payment_method"] = json!(payment_method);
         // A request that gets 503 may still commit, so without a key its repeat could place a
         // second order.
         let key = Uuid::new_v4().to_string();

@@ -12,7 +12,6 @@ use uuid::Uuid;
 use crate::DURABLES;
 use crate::gateway::MockGateway;
 use crate::ledger::LedgerCharge;
-use crate::stripe::FakeStripe;
 
 /// Totals of a successful check.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -167,19 +166,10 @@ impl Checker<'_> {
         Ok(findings)
     }
 
-    /// The same for Stripe, where the service must also never repeat a refund that has failed.
-    pub async fn check_stripe(&self, stripe: &FakeStripe) -> anyhow::Result<Vec<String>> {
-        let mut findings = self.check_ledger(stripe.charges()).await?;
-        let repeated = stripe
-            .intents()
-            .into_iter()
-            .filter(|intent| intent.api_refunds > 1);
-        findings
-            .extend(repeated.map(|intent| format!("gateway: refunded more than once: {intent:?}")));
-        Ok(findings)
-    }
-
-    async fn check_ledger(&self, charges: Vec<LedgerCharge>) -> anyhow::Result<Vec<String>> {
+    pub(crate) async fn check_ledger(
+        &self,
+        charges: Vec<LedgerCharge>,
+    ) -> anyhow::Result<Vec<String>> {
         let mut findings = Vec::new();
         let orders: Vec<(Uuid, String, i64)> =
             sqlx::query_as("SELECT id, status, amount FROM orders")

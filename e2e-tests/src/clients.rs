@@ -11,6 +11,7 @@ use tokio::sync::{RwLock, RwLockWriteGuard};
 use tokio::time::{Instant, sleep, sleep_until};
 use uuid::Uuid;
 
+use crate::api::order_body;
 use crate::schedule::OrderPlan;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -121,9 +122,8 @@ impl Clients {
         amount: i64,
         first: usize,
     ) -> Result<Uuid, String> {
-        let total = json!({"amount": amount, "currency": "EUR"});
-        let body =
-            json!({"customer_id": customer, "total": total, "payment_method": self.payment_method});
+        let mut body = order_body(customer, amount, "EUR");
+        body["payment_method"] = json!(self.payment_method);
         let place = |orders: &str| {
             self.http
                 .post(orders)
@@ -131,8 +131,8 @@ impl Clients {
                 .json(&body)
         };
         let (status, order) = self.send_with_retries(first, place).await;
-        let matches_request =
-            order["total"] == body["total"] && order["customer_id"] == body["customer_id"];
+        let matches_request = order["total"] == json!({"amount": amount, "currency": "EUR"})
+            && order["customer_id"] == body["customer_id"];
         match order["id"].as_str().and_then(|id| id.parse().ok()) {
             Some(id) if status == StatusCode::CREATED && matches_request => Ok(id),
             _ => Err(format!("placing {body} returned {status}: {order}")),

@@ -5,6 +5,7 @@
 //! - It forgets a key after a while. The same request then charges again.
 //! - It rejects a request with 422 while another one with the same key is in flight.
 //! - Charges and refunds can be pending, and a charge can change without a request.
+//! - The path `/other` stands for another account, in which a look-up finds nothing.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -184,7 +185,7 @@ impl MockGateway {
     }
 
     /// Changes the charges of an order without a request, as a bank or a person in the provider's
-    /// dashboard does.
+    /// dashboard does. The status `disputed` stands for a captured charge with an open dispute.
     pub fn set_status(&self, order_id: Uuid, status: &'static str) {
         self.server.books().ledger.set_status(order_id, status);
     }
@@ -296,6 +297,9 @@ async fn handle(
             .is_some_and(|id| server.books().erased_payment == Some(id))
         {
             return StatusCode::GONE.into_response();
+        }
+        if uri.path().starts_with("/other/") {
+            return Json(json!({"charges": []})).into_response();
         }
         return Json(server.read(parameters).await).into_response();
     }

@@ -23,17 +23,19 @@ pub struct LedgerCharge {
 impl LedgerCharge {
     /// Whether the customer has paid, at least for a while.
     pub fn took_money(&self) -> bool {
-        matches!(self.status, "captured" | "refunded")
+        matches!(self.status, "captured" | "disputed" | "refunded")
     }
 
     /// Whether the gateway has the money, or may yet take it.
     pub fn may_hold_money(&self) -> bool {
-        matches!(self.status, "captured" | "pending")
+        matches!(self.status, "captured" | "disputed" | "pending")
     }
 
     fn to_json(&self) -> Value {
+        let is_disputed = self.status == "disputed";
+        let status = if is_disputed { "captured" } else { self.status };
         json!({"id": self.id, "payment_id": self.payment_id, "order_id": self.order_id, "amount": self.amount,
-               "currency": self.currency, "status": self.status, "reason": self.reason})
+               "currency": self.currency, "status": status, "disputed": is_disputed, "reason": self.reason})
     }
 }
 
@@ -118,10 +120,16 @@ impl Ledger {
         let charge = charge.ok_or("no_such_charge")?;
         let status = match (charge.status, outcome) {
             ("declined", _) => return Err("charge_not_captured"),
+            ("disputed", _) => return Err("charge_disputed"),
             ("refunded", _) => return Err("charge_already_refunded"),
             ("captured", _) if charge.next.is_some() => return Err("charge_already_refunded"),
             (_, Outcome::Declined(reason)) => {
                 return Ok(json!({"status": "failed", "reason": reason}));
+            }
+            // The cancellation finishes later.
+            ("pending", Outcome::PendingThenDeclined(delay)) => {
+                charge.next = Some((Instant::now() + delay, "declined"));
+                "pending"
             }
             ("pending", _) => {
                 (charge.status, charge.reason, charge.next) = ("declined", Some("cancelled"), None);

@@ -24,7 +24,7 @@ use uuid::Uuid;
 use crate::auditor::{Auditor, Verdict};
 use crate::checker::{Checker, Counts};
 use crate::clients::{Clients, Placed};
-use crate::provider::{Provider, pass_the_deadline};
+use crate::provider::{Provider, pass_the_deadline, start_provider};
 use crate::report::{Report, format_counts};
 use crate::schedule::{
     Fault, FaultPlan, LONG_DEADLINE, NetworkFault, Outage, PROCESSES, Schedule, Server,
@@ -69,7 +69,7 @@ pub async fn run_nemesis(seed: u64, length: Duration) -> anyhow::Result<Report> 
 struct Stack {
     // Before the servers they use, because fields are dropped in this order.
     processes: Vec<Process>,
-    provider: Provider,
+    provider: Box<dyn Provider>,
     /// `PAYMENT_DEADLINE`.
     deadline: Duration,
     nats: Nats,
@@ -116,9 +116,9 @@ impl Stack {
             Postgres::start().await?
         };
         let nats = Nats::start().await?;
-        let orders_url = postgres.create_database("orders").await?;
+        let orders_url = postgres.create_database_of("order-service").await?;
         let payments_url = postgres.create_database("payments").await?;
-        let provider = Provider::start(schedule.seed).await;
+        let provider = start_provider(schedule.seed).await;
         let journal = new_log("nemesis")?;
         let mut processes = Vec::new();
         let nodes = nats.nodes();
@@ -135,8 +135,9 @@ impl Stack {
             } else {
                 &payments_url
             };
-            processes
-                .push(Process::start(program, relay, database, broker, &provider, schedule).await?);
+            processes.push(
+                Process::start(program, relay, database, broker, &*provider, schedule).await?,
+            );
         }
         for process in &processes {
             process.service.wait_until_ready(READY_TIMEOUT).await?;
@@ -366,7 +367,7 @@ impl Stack {
                     NetworkFault::Delay(delay) => it.proxy_to(*server).delay(*delay),
                 })
             }
-            Fault::Gateway => self.provider.hold(true),
+            Fault::Gateway => self.provider.set_held(true),
             Fault::DatabaseRestore => {
                 let saved = wait_until(READY_TIMEOUT, "the database is saved", async || {
                     postgres.save_database(&self.payments_url).await
@@ -413,7 +414,7 @@ impl Stack {
                     NetworkFault::Delay(_) => it.proxy_to(*server).delay(Duration::ZERO),
                 })
             }
-            Fault::Gateway => self.provider.hold(false),
+            Fault::Gateway => self.provider.set_held(false),
             Fault::Failover => {}
             Fault::DatabaseRestore => {
                 let saved = self
@@ -634,7 +635,7 @@ impl Process {
         relay: &str,
         database: &str,
         broker: &str,
-        provider: &Provider,
+        provider: &dyn Provider,
         schedule: &Schedule,
     ) -> anyhow::Result<Self> {
         let (database, to_postgres) = Proxy::of(database).await?;

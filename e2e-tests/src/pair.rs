@@ -61,6 +61,7 @@ pub struct PairBuilder {
     broker: Option<Nats>,
     databases: Option<[String; 2]>,
     program_folder: Option<PathBuf>,
+    payment_program: &'static str,
 }
 
 impl Pair {
@@ -80,6 +81,7 @@ impl Pair {
             broker: None,
             databases: None,
             program_folder: None,
+            payment_program: "payment-service",
         }
     }
 
@@ -278,6 +280,12 @@ impl PairBuilder {
         self
     }
 
+    /// Runs this program of the workspace as payment-service.
+    pub fn payment_program(mut self, name: &'static str) -> Self {
+        self.payment_program = name;
+        self
+    }
+
     /// Starts the pair, and returns when it is ready.
     pub async fn start(self) -> Pair {
         self.try_start()
@@ -287,7 +295,7 @@ impl PairBuilder {
 
     async fn try_start(self) -> anyhow::Result<Pair> {
         // Otherwise the first use of outboxctl would run cargo within one of the test's time limits.
-        test_support::build(&["order-service", "payment-service", "outboxctl"]).await?;
+        test_support::build(&["order-service", self.payment_program, "outboxctl"]).await?;
         let own_postgres = if self.own_servers {
             Some(Postgres::start().await?)
         } else {
@@ -297,8 +305,15 @@ impl PairBuilder {
             Some(own) => own,
             None => Postgres::shared().await?,
         };
+        // The services migrate their databases themselves in the tests of faults and of upgrades.
+        let copies_databases =
+            self.databases.is_none() && !self.own_servers && self.program_folder.is_none();
         let [orders_url, payments_url] = match self.databases {
             Some(databases) => databases,
+            None if copies_databases => [
+                postgres.create_database_of("order-service").await?,
+                postgres.create_database_of("payment-service").await?,
+            ],
             None => [
                 postgres.create_database("orders").await?,
                 postgres.create_database("payments").await?,
@@ -321,7 +336,7 @@ impl PairBuilder {
         .await?;
         let payments = start(
             self.payments,
-            "payment-service",
+            self.payment_program,
             self.program_folder.as_deref(),
             &payments_url,
             &nats,
@@ -330,6 +345,9 @@ impl PairBuilder {
         .await?;
         for service in orders.iter().chain(&payments) {
             service.wait_until_ready(READY_TIMEOUT).await?;
+        }
+        if !copies_databases {
+            test_support::seed("order-service", &orders_url).await?;
         }
         let first = (
             orders.first().context("no order-service")?,

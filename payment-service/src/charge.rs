@@ -16,9 +16,9 @@
 //! by which a gateway recognises a repeated request, so the gateway takes the money only once.
 
 use outbox_core::{ExternalHandler, HandlerError, Received, Transaction};
+use payment_gateway::{Charge, ChargeRequest, ChargeStatus, Gateway, GatewayError};
 
 use crate::charge_intent::{self, ChargeIntents, Intent};
-use crate::gateway::{Charge, ChargeRequest, ChargeStatus, Gateway, GatewayError};
 use crate::orders::OrderCreated;
 use crate::payment::{EXPIRED, Report};
 use crate::settlement::Settlement;

@@ -21,11 +21,11 @@ use outbox_core::telemetry::error_chain;
 use outbox_core::{
     EarlierCalls, Envelope, Error, GroupCommit, HandlerError, Outbox, Received, Transaction, column,
 };
+use payment_gateway::{ChargeQuery, GatewayError, PreparedCharges};
 use sqlx::{PgExecutor, PgPool};
 use time::OffsetDateTime;
 use uuid::Uuid;
 
-use crate::gateway::{ChargeQuery, GatewayError, PreparedCharges};
 use crate::orders::OrderCreated;
 use crate::payment::Payment;
 use crate::store::{self, Insertion};

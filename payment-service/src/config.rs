@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
+use payment_gateway::GatewayConfig;
 use service_kit::StartError;
 use service_kit::config::{ServiceConfig, duration};
 
-use crate::gateway::GatewayConfig;
 use crate::operator::{audit, confirm_move, write_off};
 
 /// Charges for orders and publishes an event for each change. You can give every setting as a flag
@@ -25,7 +25,7 @@ pub struct Config {
     /// This setting is required.
     #[arg(help_heading = "Gateway", long, env, hide_env_values = true)]
     pub payment_gateway_url: Option<String>,
-    /// The gateway's API key, sent as a bearer token.
+    /// The gateway's API key, which the built-in providers send as a bearer token.
     #[arg(help_heading = "Gateway", long, env, hide_env_values = true)]
     pub gateway_api_key: Option<String>,
     /// The secret with which the gateway signs its webhooks. Without this secret, the service

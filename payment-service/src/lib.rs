@@ -1,38 +1,38 @@
 //! payment-service takes the money for an order, and returns the money if the order is cancelled.
 //!
-//! The service is both a consumer and a producer. Its inbox receives `OrderCreated` and
-//! `OrderCancelled` from order-service. For each of these events, a handler calls the payment
-//! *gateway*, which is the API of a provider such as Stripe. The handler then stores the result and
-//! appends `PaymentCaptured`, `PaymentDeclined` or `PaymentRefunded` to the service's own outbox.
+//! To follow a charge through the service, read the modules in this order:
+//!
+//! 1. `orders` has the event `OrderCreated`, as the service receives it from order-service.
+//! 2. `charge` calls the payment *gateway*, which is the API of a provider such as Stripe. That call
+//!    cannot be rolled back, so `charge_intent` commits a record of it first.
+//! 3. `payment` decides what the answer means, and `store` saves the payment in the transaction to
+//!    which `outbox` appends one of the `events`, such as `PaymentCaptured`.
 //!
 //! Two words have a fixed meaning in this crate. A *charge* is the gateway's record of taking the
 //! money for an order. A *payment* is the service's own record of that charge, a row in `payments`.
-//!
-//! Read the module `charge` first, because it shows how to make a call that cannot be rolled back.
-//! Then read `refund`, and `settlement` for the payments that are not final at once. [`gateway`]
-//! has the code that talks to each provider, and `guard` keeps the service from calling the wrong
-//! one. `operator` has the commands that an operator runs.
 
+// The path of a charge.
 mod charge;
 mod charge_intent;
-mod config;
 mod events;
-pub mod gateway;
-mod guard;
-mod http;
-mod metrics;
-mod monitor;
-mod operator;
 mod orders;
 mod outbox;
 mod payment;
-mod probe;
+mod store;
+
+// Refunds, and payments that are not final at once.
 mod refund;
 mod settlement;
-mod store;
+
+// What surrounds them. The providers themselves are in the crate `payment-gateway`.
+mod config;
+mod gateway;
+mod http;
+mod metrics;
+mod operator;
+mod probe;
 #[cfg(test)]
 mod tests;
-mod webhook;
 
 use std::io::{Write, stderr};
 use std::process::ExitCode;
@@ -44,7 +44,8 @@ use service_kit::{AppState, Database, Service, StartError};
 
 use crate::charge::ChargeHandler;
 use crate::config::{Command, Config};
-use crate::guard::{Account, Guard};
+use crate::gateway::guard::{Account, Guard};
+use crate::gateway::{Connect, monitor, webhook};
 use crate::operator::{audit, confirm_move, write_off};
 use crate::orders::{OrderCancelled, OrderCreated};
 use crate::refund::RefundHandler;
@@ -55,21 +56,41 @@ use crate::settlement::{CheckPayment, Settlement};
 /// service, keep the old name in its `Subscription`.
 pub const SERVICE: &str = "payment-service";
 
+/// The handlers for the events of order-service. Each is an *external* handler: its `call` talks to
+/// the gateway outside any transaction, and its `handle` then stores the result in a transaction.
+fn handlers(settlement: Settlement, limits: &CallLimits) -> Handlers {
+    let charges = ChargeHandler::new(settlement.clone());
+    Handlers::new()
+        .on_external::<OrderCreated>(charges, limits)
+        .on_external::<OrderCancelled>(RefundHandler(settlement), limits)
+        .ignoring(&["OrderPaid", "OrderDeclined", "OrderRefunded"])
+        // Only for speed. Sharing is safe here, because these handlers only change rows, and leave
+        // nothing in the transaction that the next event could inherit. Remove this line before a
+        // handler uses `SET LOCAL` or `set_config`, as for a tenant, or anything else that the
+        // method's documentation lists.
+        .with_shared_transactions()
+}
+
 /// Runs the program: the service, or a command such as `migrate`.
 pub fn run() -> ExitCode {
+    run_with(gateway::connect)
+}
+
+/// Does the same with another choice of providers, as the tests of webhooks do.
+pub fn run_with(connect: Connect) -> ExitCode {
     Service::new(SERVICE, env!("CARGO_PKG_VERSION"))
         .with_migrations(sqlx::migrate!("../migrations/payment-service"))
         .with_stream(events::stream())
-        .run(start)
+        .run(async move |service, config| start(service, config, connect).await)
 }
 
 /// Adds the parts of the service that may depend on its settings, and serves until the shutdown.
 /// The commands `migrate` and `health` do not reach this function, so they need no gateway.
-async fn start(service: Service, config: Config) -> Result<ExitCode, StartError> {
+async fn start(service: Service, config: Config, connect: Connect) -> Result<ExitCode, StartError> {
     if let Some(command) = &config.command {
-        return run_command(command, &config).await;
+        return run_command(command, &config, connect).await;
     }
-    let guard = Arc::new(Guard::new(config.gateway()?)?);
+    let guard = Arc::new(Guard::new(config.gateway()?, connect)?);
     let is_sandbox = guard.unchecked().is_sandbox;
     let limits = call_limits(&config, is_sandbox);
     let prefetch = config.service.consumer_config().prefetch;
@@ -113,9 +134,13 @@ async fn start(service: Service, config: Config) -> Result<ExitCode, StartError>
         .await
 }
 
-async fn run_command(command: &Command, config: &Config) -> Result<ExitCode, StartError> {
+async fn run_command(
+    command: &Command,
+    config: &Config,
+    connect: Connect,
+) -> Result<ExitCode, StartError> {
     let database = Database::new(&config.service, SERVICE)?;
-    let account = || Account::new(&config.gateway()?);
+    let account = || Account::new(&config.gateway()?, connect);
     Ok(match command {
         Command::Audit(options) => audit::run(database, &*account()?.gateway, options).await,
         Command::ConfirmMove(options) => {
@@ -129,21 +154,6 @@ async fn run_command(command: &Command, config: &Config) -> Result<ExitCode, Sta
         }
         Command::WriteOff(options) => database.run(|db| write_off::run(db, options)).await,
     })
-}
-
-/// The handlers for the events of order-service. Each is an *external* handler: its `call` talks to
-/// the gateway outside any transaction, and its `handle` then stores the result in a transaction.
-fn handlers(settlement: Settlement, limits: &CallLimits) -> Handlers {
-    let charges = ChargeHandler::new(settlement.clone());
-    Handlers::new()
-        .on_external::<OrderCreated>(charges, limits)
-        .on_external::<OrderCancelled>(RefundHandler(settlement), limits)
-        .ignoring(&["OrderPaid", "OrderDeclined", "OrderRefunded"])
-        // Only for speed. Sharing is safe here, because these handlers only change rows, and leave
-        // nothing in the transaction that the next event could inherit. Remove this line before a
-        // handler uses `SET LOCAL` or `set_config`, as for a tenant, or anything else that the
-        // method's documentation lists.
-        .with_shared_transactions()
 }
 
 /// The handlers for the service's *timeouts*, which are messages that the service schedules for

@@ -1,7 +1,8 @@
 //! The metrics that payment-service exports about its gateway, besides the metrics that every
 //! service has. service-kit serves whatever you record with the crate `metrics`.
 
-pub const GATEWAY_CALLS: &str = "gateway_calls_total";
+use payment_gateway::GATEWAY_CALLS;
+
 pub const UNREFUNDED_CHARGES: &str = "gateway_unrefunded_charges";
 
 /// Gives the metrics their help texts in `/metrics`. The texts would be lost before

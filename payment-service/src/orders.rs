@@ -4,13 +4,13 @@
 //! ignored, so order-service can add a field without a change here.
 
 use outbox_core::{DomainEvent, StreamSpec, Subscription};
+use payment_gateway::PaymentMethod;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
 use uuid::Uuid;
 
 use crate::SERVICE;
 use crate::events::Money;
-use crate::gateway::PaymentMethod;
 
 /// The largest integer that every JSON parser reads exactly. The table `payments` has the same
 /// limit.

@@ -8,13 +8,13 @@
 
 use std::time::Duration;
 
+use payment_gateway::{Charge, ChargeStatus, MAX_DISPUTE_TIME, Topic};
 use serde::{Serialize, Serializer};
 use time::OffsetDateTime;
 use utoipa::ToSchema;
 use uuid::Uuid;
 
 use crate::events::Money;
-use crate::gateway::{Charge, ChargeStatus, MAX_DISPUTE_TIME, Topic};
 
 /// The reason with which a payment is declined if it still has no outcome at `PAYMENT_DEADLINE`.
 pub const EXPIRED: &str = "expired";

@@ -18,12 +18,12 @@ use std::time::Duration;
 use outbox_core::{
     DomainEvent, EventContext, ExternalHandler, HandlerError, Received, Transaction, timeouts,
 };
+use payment_gateway::{Charge, ChargeQuery, ChargeStatus, GatewayError, RefundRequest};
 use serde::{Deserialize, Serialize};
 use sqlx::PgPool;
 use uuid::Uuid;
 
-use crate::gateway::{Charge, ChargeQuery, ChargeStatus, GatewayError, RefundRequest};
-use crate::guard::Guard;
+use crate::gateway::guard::Guard;
 use crate::payment::{CAME_BACK, EXPIRED, Payment, Report, Status};
 use crate::store::RefundRecord;
 use crate::{events, outbox, store};

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use outbox_core::testing::{TestInbox, envelope};
 use outbox_core::{CallLimits, EventContext, Handlers, Outbox, Outcome, Received, Transaction};
+use payment_gateway::{GatewayConfig, SANDBOX};
 use sqlx::PgPool;
 use test_support::contracts::assert_handlers;
 // These two are internals of test-support, which any release may change.
@@ -14,8 +15,7 @@ use test_support::{await_rows, things::run};
 use uuid::Uuid;
 
 use crate::events::Money;
-use crate::gateway::{self, GatewayConfig};
-use crate::guard::Guard;
+use crate::gateway::guard::Guard;
 use crate::orders::{self, OrderCancelled, OrderCreated};
 use crate::settlement::Settlement;
 use crate::{handlers, probe};
@@ -24,15 +24,10 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns a settlement whose guard has not checked the sandbox yet.
 fn unchecked_settlement(db: &PgPool) -> Settlement {
-    let config = GatewayConfig {
-        url: gateway::SANDBOX.to_owned(),
-        api_key: None,
-        webhook_secret: None,
-        timeout: TIMEOUT,
-    };
+    let config = GatewayConfig::new(SANDBOX, None);
     Settlement {
         db: db.clone(),
-        guard: Arc::new(Guard::new(config).unwrap()),
+        guard: Arc::new(Guard::new(config, crate::gateway::connect).unwrap()),
         processing_time: TIMEOUT,
         deadline: Duration::from_hours(1),
     }
@@ -50,13 +45,10 @@ fn handlers_of(settlement: Settlement) -> Handlers {
 }
 
 pub async fn database() -> PgPool {
-    let db = PgPool::connect(&test_support::new_database("payments").await.unwrap())
-        .await
-        .unwrap();
-    service_kit::migrate(&db, &sqlx::migrate!("../migrations/payment-service"))
-        .await
-        .unwrap();
-    db
+    let migrations = sqlx::migrate!("../migrations/payment-service");
+    let migrate = async |db| Ok(service_kit::migrate(&db, &migrations).await?);
+    let url = test_support::new_migrated_database(crate::SERVICE, migrate).await;
+    PgPool::connect(&url.unwrap()).await.unwrap()
 }
 
 /// Returns the event of a new order, for a test that calls a handler itself.

@@ -20,7 +20,7 @@
 //!   stream of a response's body, an outer layer, a group of `GroupCommit`, or your own `handle_batch`.
 //!
 //! To pass a trace on to another service of yours, send the header `traceparent`. service-kit installs
-//! the global propagator, so you can copy `trace_headers` from `payment-service/src/gateway/http.rs`.
+//! the global propagator, so you can copy `trace_headers` from `payment-gateway/src/http.rs`.
 //! Its result is empty unless you export traces. Depend on version 0.33 of the crates opentelemetry
 //! and opentelemetry-http, as service-kit does, because another version has a propagator of its own,
 //! which writes no header.

@@ -20,6 +20,7 @@ use std::time::Duration;
 use futures::TryStreamExt;
 use outbox_core::telemetry::error_chain;
 use outbox_core::with_db_timeout;
+use payment_gateway::{ChargeQuery, ChargeStatus, Gateway, GatewayError, ListedCharge};
 use serde::Serialize;
 use service_kit::Database;
 use service_kit::config::duration;
@@ -28,7 +29,6 @@ use time::OffsetDateTime;
 use uuid::Uuid;
 
 use crate::SERVICE;
-use crate::gateway::{ChargeQuery, ChargeStatus, Gateway, GatewayError, ListedCharge};
 use crate::payment::Status;
 
 /// The exit code if the audit could not compare charges and payments. Exit code 1 means that there

@@ -12,7 +12,7 @@ use outbox_core::{EventContext, Outbox, column};
 use sqlx::{PgConnection, PgPool};
 use uuid::Uuid;
 
-use crate::guard::{self, Account, History, Refusal};
+use crate::gateway::guard::{self, Account, History, Refusal};
 use crate::operator::write_off::write_intents_off;
 
 #[derive(Debug, clap::Args)]

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use outbox_core::{Envelope, ExternalHandler, HandlerError, Received};
+use payment_gateway::SANDBOX;
 use sqlx::PgPool;
 use test_support::await_rows;
 use test_support::rows::columns_without_a_value;
@@ -15,7 +16,6 @@ use uuid::Uuid;
 use super::{begin, database, order_created, sandbox_settlement};
 use crate::charge::ChargeHandler;
 use crate::charge_intent::{self, NewIntent};
-use crate::gateway::SANDBOX;
 use crate::operator::write_off::{Options, write_off};
 use crate::orders::OrderCreated;
 use crate::payment::Report;

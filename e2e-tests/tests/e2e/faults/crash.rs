@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use e2e_tests::{Counts, MockGateway, Pair, PairBuilder, Reply, workspace};
 use futures::future::join_all;
-use serde_json::{Value, json};
+use serde_json::Value;
 use test_support::things::messages;
 use test_support::{eventually, http_client, relay_is_cdc};
 use tokio::process::Command;
@@ -186,7 +186,7 @@ async fn client(orders_url: &str, n: u64, may_cancel: bool) -> (Uuid, bool) {
     // The orders arrive at a steady pace.
     tokio::time::sleep(Duration::from_millis(n * 30)).await;
     let key = Uuid::new_v4().to_string();
-    let body = json!({"customer_id": Uuid::new_v4(), "total": {"amount": 100, "currency": "EUR"}});
+    let body = e2e_tests::order_body(Uuid::new_v4(), 100, "EUR");
     let (id, is_replayed) = eventually(WAIT_TIMEOUT, "the order gets a response", async || {
         let response = http
             .post(orders_url)

@@ -7,24 +7,16 @@ use uuid::Uuid;
 use crate::support::http::{SharedService, order_of, send};
 
 /// An order with one field, given as JSON text, in the place of the right one.
-fn order_with(customer: Uuid, field: &str, json: &str) -> String {
-    let mut fields = [
-        ("customer_id", format!(r#""{customer}""#)),
-        ("total.amount", "12500".to_owned()),
-        ("total.currency", r#""EUR""#.to_owned()),
-    ];
-    for (name, value) in &mut fields {
-        if *name == field {
-            *value = json.to_owned();
-        }
-    }
-    let [(_, customer), (_, amount), (_, currency)] = fields;
-    format!(
-        r#"{{"customer_id": {customer}, "total": {{"amount": {amount}, "currency": {currency}}}}}"#
-    )
+pub fn order_with(customer: Uuid, field: &str, json: &str) -> String {
+    let mut order = order_of(customer);
+    let value = field
+        .split('.')
+        .fold(&mut order, |value, name| &mut value[name]);
+    *value = json!("HERE");
+    order.to_string().replace(r#""HERE""#, json)
 }
 
-async fn assert_invalid(orders: &SharedService, body: &str, fields: &[&str]) {
+pub async fn assert_invalid(orders: &SharedService, body: &str, fields: &[&str]) {
     let request = orders
         .post_order()
         .header("content-type", "application/json")
@@ -32,85 +24,6 @@ async fn assert_invalid(orders: &SharedService, body: &str, fields: &[&str]) {
     let response = send(request).await;
     assert_eq!(response.status, 422, "{body} returned {response:?}");
     response.invalid(fields);
-}
-
-#[tokio::test]
-async fn an_amount_that_is_not_an_integer_in_range_is_invalid() {
-    let orders = SharedService::order_service().await;
-    let customer = Uuid::new_v4();
-    let huge = "9".repeat(1000);
-    let amounts = [
-        "0",
-        "-0",
-        "-1",
-        "-12500",
-        "1e3",
-        "1E3",
-        "12500.0",
-        "12500.5",
-        "0.1",
-        "1e-3",
-        "9007199254740992",     // 2^53
-        "9223372036854775807",  // 2^63 - 1
-        "9223372036854775808",  // 2^63
-        "18446744073709551616", // 2^64
-        "-9223372036854775809",
-        "1e400",
-        "-1e400",
-        &huge,
-        "null",
-        "true",
-        r#""12500""#,
-        r#""""#,
-        "[12500]",
-        r#"{"amount": 12500}"#,
-    ];
-    for amount in amounts {
-        assert_invalid(
-            &orders,
-            &order_with(customer, "total.amount", amount),
-            &["total.amount"],
-        )
-        .await;
-    }
-    assert_eq!(orders.orders_and_events_of(customer).await, (0, 0));
-}
-
-#[tokio::test]
-async fn a_currency_that_is_not_a_code_of_iso_4217_is_invalid() {
-    let orders = SharedService::order_service().await;
-    let customer = Uuid::new_v4();
-    let currencies = [
-        r#""eur""#,
-        r#""Eur""#,
-        r#""EURO""#,
-        r#""EU""#,
-        r#"" EUR""#,
-        r#""EUR ""#,
-        r#""ABC""#,
-        r#""€""#,
-        r#""ＥＵＲ""#,
-        r#""""#,
-        r#""EUR\u0000""#,
-        r#""\u0000""#,
-        r#""\ud800""#,
-        r#""EUR\udc00""#,
-        r#""\udc00\ud800""#,
-        "978",
-        "null",
-        "false",
-        r#"["EUR"]"#,
-        r#"{"code": "EUR"}"#,
-    ];
-    for currency in currencies {
-        assert_invalid(
-            &orders,
-            &order_with(customer, "total.currency", currency),
-            &["total.currency"],
-        )
-        .await;
-    }
-    assert_eq!(orders.orders_and_events_of(customer).await, (0, 0));
 }
 
 #[tokio::test]
@@ -148,51 +61,16 @@ async fn a_customer_that_is_not_a_uuid_is_invalid() {
 }
 
 #[tokio::test]
-async fn the_first_wrong_type_or_every_broken_rule_is_named() {
+async fn a_body_that_is_empty_or_no_object_is_invalid() {
     let orders = SharedService::order_service().await;
-    let customer = "customer_id";
-    let amount = "total.amount";
-    let currency = "total.currency";
     let id = Uuid::new_v4();
     let cases = [
-        (json!({}), vec![customer]),
+        (json!({}), vec!["customer_id"]),
         (json!([]), vec!["."]),
         (json!([order_of(id)]), vec!["."]),
         (json!(null), vec!["."]),
         (json!(12500), vec!["."]),
         (json!("order"), vec!["."]),
-        (json!({"customer_id": id}), vec!["total"]),
-        (json!({"customer_id": id, "total": 12500}), vec!["total"]),
-        (
-            json!({"customer_id": id, "total": [12500, "EUR"]}),
-            vec!["total"],
-        ),
-        (json!({"customer_id": id, "total": {}}), vec![amount]),
-        (
-            json!({"customer_id": id, "total": {"amount": 12500}}),
-            vec![currency],
-        ),
-        (
-            json!({"total": {"amount": 0, "currency": "EUR"}}),
-            vec![customer],
-        ),
-        (
-            json!({"customer_id": 1, "total": {"amount": "1", "currency": 1}}),
-            vec![customer],
-        ),
-        (
-            json!({"customer_id": id, "total": {"amount": 0, "currency": "eur"}, "payment_method": ""}),
-            vec![amount, currency, "payment_method"],
-        ),
-        // Names are written one way.
-        (
-            json!({"customerId": id, "total": {"amount": 1, "currency": "EUR"}}),
-            vec!["customerId"],
-        ),
-        (
-            json!({"customer_id": id, "total": {"Amount": 1, "currency": "EUR"}}),
-            vec!["total.Amount"],
-        ),
     ];
     for (body, fields) in cases {
         assert_invalid(&orders, &body.to_string(), &fields).await;
@@ -217,27 +95,15 @@ async fn an_unknown_field_of_a_body_is_invalid() {
         let body = format!(r#"{{"payment_metod": {value}, {}"#, &whole[1..]);
         assert_invalid(&orders, &body, &["payment_metod"]).await;
     }
-    let nested = whole.replace(r#""amount""#, r#""tip": 1, "amount""#);
-    assert_invalid(&orders, &nested, &["total.tip"]).await;
     assert_eq!(orders.orders_and_events_of(customer).await, (0, 0));
     // Where a field is meant, its nesting is as wrong as any other type.
     assert_invalid(
         &orders,
-        &order_with(Uuid::nil(), "total.amount", &deep),
-        &["total.amount"],
+        &order_with(Uuid::nil(), "customer_id", &deep),
+        &["customer_id"],
     )
     .await;
     assert_invalid(&orders, &deep, &["."]).await;
-}
-
-#[tokio::test]
-async fn an_amount_may_be_anything_from_one_to_the_largest_exact_integer() {
-    let orders = SharedService::order_service().await;
-    for (amount, currency) in [(1, "EUR"), (9_007_199_254_740_991_i64, "JPY"), (100, "KWD")] {
-        let body = json!({"customer_id": Uuid::new_v4(), "total": {"amount": amount, "currency": currency}});
-        let placed = orders.place(&body).await;
-        assert_eq!(placed["total"], body["total"]);
-    }
 }
 
 #[tokio::test]

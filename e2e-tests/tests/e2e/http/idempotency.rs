@@ -1,10 +1,10 @@
 //! One order per `Idempotency-Key`, under retries and concurrency.
 
-use e2e_tests::Pair;
+use e2e_tests::{Pair, order_body};
 use futures::future::join_all;
 use reqwest::RequestBuilder;
 use reqwest::header::HeaderValue;
-use serde_json::{Value, json};
+use serde_json::Value;
 use sqlx::PgPool;
 use test_support::requests::send_repeating_503;
 use test_support::{await_rows, http_client};
@@ -81,16 +81,16 @@ async fn the_same_values_formatted_differently_are_the_same_body() {
     let customer = Uuid::new_v4();
     let key = new_key();
     let first = place(&orders, &key, &order_of(customer)).await;
-    let upper = customer.to_string().to_uppercase();
+    let plain = order_of(customer);
+    let text = plain.to_string();
+    let fields = plain.as_object().unwrap().iter().rev();
+    let reversed = Vec::from_iter(fields.map(|(name, value)| format!(r#""{name}":{value}"#)));
+    let id = customer.to_string();
     for body in [
-        format!(r#"{{"total":{{"currency":"EUR","amount":12500}},"customer_id":"{customer}"}}"#),
-        format!(
-            "\n{{ \"customer_id\" :\t\"{customer}\", \"total\": {{\"amount\": 12500, \"currency\": \"\\u0045UR\"}} }}\r\n"
-        ),
-        format!(r#"{{"customer_id":"{upper}","total":{{"amount":12500,"currency":"EUR"}}}}"#),
-        format!(
-            r#"{{"customer_id":"{customer}","total":{{"amount":12500,"currency":"EUR"}},"payment_method":null}}"#
-        ),
+        format!("{{{}}}", reversed.join(",")),
+        format!("\n\t{plain:#}\r\n").replace("EUR", "\\u0045UR"),
+        text.replace(&id, &id.to_uppercase()),
+        text.replacen('{', r#"{"payment_method":null,"#, 1),
     ] {
         let again = post(&orders, &key, &body).await;
         assert_eq!(again.status, 201, "{body} returned {again:?}");
@@ -107,8 +107,8 @@ async fn the_same_key_with_another_body_is_refused_and_changes_nothing() {
     let first = place(&orders, &key, &order_of(customer)).await;
     for other in [
         order_of(Uuid::new_v4()),
-        json!({"customer_id": customer, "total": {"amount": 12501, "currency": "EUR"}}),
-        json!({"customer_id": customer, "total": {"amount": 12500, "currency": "CHF"}}),
+        order_body(customer, 12501, "EUR"),
+        order_body(customer, 12500, "CHF"),
     ] {
         let problem = post(&orders, &key, &other.to_string()).await.problem(422);
         assert!(
@@ -158,7 +158,7 @@ async fn of_many_bodies_at_once_under_one_key_one_becomes_the_order() {
     let orders = SharedService::order_service().await;
     let customer = Uuid::new_v4();
     let key = new_key();
-    let body = |amount: i64| json!({"customer_id": customer, "total": {"amount": amount, "currency": "EUR"}});
+    let body = |amount: i64| order_body(customer, amount, "EUR");
     let bodies: Vec<String> = (1..=20).map(|amount| body(amount).to_string()).collect();
     let requests = bodies.iter().map(|body| request(&orders, &key, body));
     let responses = join_all(requests.map(send_repeating_503)).await;

@@ -12,7 +12,7 @@ use serde_json::Value;
 use sqlx::{AssertSqlSafe, PgPool, SqlSafeStr};
 use test_support::requests::send_repeating_503;
 use test_support::things::run;
-use test_support::{Proxy, await_rows, eventually, free_port, http_client, new_database};
+use test_support::{Proxy, await_rows, eventually, free_port, http_client, new_database_of};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
@@ -169,7 +169,7 @@ mod nightly {
     #[ignore = "needs the machine to itself"]
     async fn a_busy_row_serves_a_burst_without_a_503_across_a_network() {
         for group_commit in ["on", "off"] {
-            let database = new_database("busy_row").await.unwrap();
+            let database = new_database_of("order-service").await.unwrap();
             let (url, proxy) = Proxy::of(&database).await.unwrap();
             let broker = format!("nats://127.0.0.1:{}", free_port());
             let settings = [

@@ -11,3 +11,4 @@ mod orders;
 mod outages;
 mod payments;
 mod readme;
+mod total;

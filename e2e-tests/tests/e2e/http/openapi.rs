@@ -5,7 +5,7 @@ use reqwest::Method;
 use serde_json::json;
 use test_support::browser::Browser;
 use test_support::contracts::assert_api;
-use test_support::{Nats, Service, http_client, new_database};
+use test_support::{Nats, Service, http_client, new_database_of};
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
@@ -57,7 +57,7 @@ async fn a_service_accepts_the_example_of_its_body() {
         ("template-service", Method::PUT, "/parcels/{id}"),
     ] {
         let nats = Nats::start().await.unwrap();
-        let database = new_database("example").await.unwrap();
+        let database = new_database_of(name).await.unwrap();
         let settings = [("DATABASE_URL", &*database), ("NATS_URL", nats.url())];
         let service = Service::start(name, &settings).await.unwrap();
         service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();

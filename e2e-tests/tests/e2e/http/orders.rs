@@ -77,7 +77,10 @@ async fn a_placed_order_is_returned_in_full_and_found_at_its_location() {
     assert_eq!(fields, BTreeSet::from(expected));
     assert_eq!(
         (&order["customer_id"], &order["total"]),
-        (&body["customer_id"], &body["total"])
+        (
+            &body["customer_id"],
+            &json!({"amount": 12500, "currency": "EUR"})
+        )
     );
     assert_eq!(
         (&order["status"], &order["version"]),
@@ -110,9 +113,10 @@ async fn an_order_and_its_event_are_written_together() {
         .fetch_all(&mut orders.db().await)
         .await
         .unwrap();
-    let payload = json!({
-        "order_id": order["id"], "customer_id": body["customer_id"], "total": body["total"], "idempotency_key": key,
-    });
+    let mut payload = body;
+    payload["order_id"] = order["id"].clone();
+    payload["total"] = json!({"amount": 12500, "currency": "EUR"});
+    payload["idempotency_key"] = key.into();
     assert_eq!(
         events,
         [(

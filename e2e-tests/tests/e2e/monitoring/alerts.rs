@@ -109,7 +109,7 @@ impl Fixture {
             .payment_setting("CONSUMER_ACK_WAIT", "15m");
 
         let postgres = Postgres::shared().await.unwrap();
-        let database = postgres.create_database("orders").await.unwrap();
+        let database = postgres.create_database_of("order-service").await.unwrap();
         let mut proxied: Url = database.parse().unwrap();
         let db_proxy = Proxy::start(proxied.port().expect("the URL names a port"))
             .await

@@ -1,7 +1,6 @@
 //! Tracing: one trace from the request to everything that follows from it.
 
 use e2e_tests::{MockGateway, Order, Pair, Reply, Service};
-use serde_json::json;
 use test_support::collector::{Collector, Span, SpanKind};
 use test_support::{eventually, http_client};
 use uuid::Uuid;
@@ -12,8 +11,7 @@ use crate::support::orders::refuse_charges_of;
 
 /// Places an order as part of a trace.
 async fn place_traced(pair: &Pair, amount: i64, correlation_id: &str) -> Order {
-    let body =
-        json!({"customer_id": Uuid::new_v4(), "total": {"amount": amount, "currency": "EUR"}});
+    let body = e2e_tests::order_body(Uuid::new_v4(), amount, "EUR");
     let request = http_client()
         .post(pair.orders[0].url("/orders"))
         .headers(new_key())

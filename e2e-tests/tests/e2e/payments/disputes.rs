@@ -1,29 +1,32 @@
-//! An order's status follows its money through a dispute, against the fake Stripe.
+//! An order's status follows its money through a dispute.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use e2e_tests::{FakeStripe, Pair, Step, StripeIntent, StripeReply};
+use e2e_tests::{MockGateway, Pair, Reply};
 use test_support::await_rows;
-use test_support::outboxctl::kinds;
 use test_support::rows::run;
 use uuid::Uuid;
 
-use super::money::audit_with;
-use super::stripe::await_payment;
-use super::stripe_faults::{assert_settled, notify, pair, place};
-use crate::support::pages::sql_blocks;
+use super::money::audit_charges;
+use super::webhooks::{notify, pair};
+use crate::support::orders::{await_payment, paid};
 
 const PROBLEMS: &str = "SELECT problem FROM outboxctl_problems()";
 
-async fn paid(pair: &Pair) -> Uuid {
-    let order = place(pair, 100).await;
-    pair.await_status(order, "paid").await.id
+/// The gateway's books agree with the orders, and nothing waits.
+async fn assert_settled(pair: &Pair, gateway: &MockGateway, orders: &[Uuid]) {
+    pair.assert_guarantees(&orders.iter().copied().collect())
+        .await;
+    let findings = pair.checker().await.check_gateway(gateway).await;
+    assert_eq!(findings.unwrap(), [""; 0]);
 }
 
-fn count_refund_requests(stripe: &FakeStripe) -> usize {
-    let calls = stripe.calls().into_iter();
-    calls.filter(|call| call.step == Step::Refund).count()
+fn count_refund_requests(gateway: &MockGateway) -> usize {
+    gateway
+        .calls()
+        .iter()
+        .filter(|call| call.is_refund())
+        .count()
 }
 
 /// Waits until a look-up has shown the open dispute of the only payment, and lets two months pass.
@@ -58,114 +61,47 @@ pub async fn look_up_until(pair: &Pair, query: &str, row: &str) {
 
 #[tokio::test]
 async fn an_order_whose_dispute_is_lost_is_no_longer_paid() {
-    let stripe = FakeStripe::start(|_| StripeReply::Done).await;
-    let pair = pair(&stripe).start().await;
-    let [lost, lost_unannounced, won] = [paid(&pair).await, paid(&pair).await, paid(&pair).await];
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    let pair = pair(&gateway).start().await;
+    let [lost, lost_unannounced, won] = [
+        paid(&pair).await.id,
+        paid(&pair).await.id,
+        paid(&pair).await.id,
+    ];
     for order in [lost, lost_unannounced, won] {
-        stripe.change(order, StripeIntent::open_dispute);
+        gateway.set_status(order, "disputed");
     }
-    assert_eq!(audit_with(&pair, &stripe.settings(), &[]).await.code, 0);
+    assert_eq!(audit_charges(&pair, gateway.url(), &[]).await.code, 0);
 
     // Only the webhook about the end of this dispute arrives.
-    stripe.change(lost, StripeIntent::lose_dispute);
-    notify(&pair, &stripe, "charge.dispute.closed", lost).await;
+    gateway.set_status(lost, "refunded");
+    notify(&pair, &gateway, "chargeback", &[lost]).await;
     pair.await_status(lost, "refunded").await;
 
-    // For these, only the webhook about the beginning arrives.
-    for order in [lost_unannounced, won] {
-        notify(&pair, &stripe, "charge.dispute.created", order).await;
-    }
+    // For these, only one webhook about the beginning of both arrives.
+    notify(&pair, &gateway, "chargeback", &[lost_unannounced, won]).await;
     let seen = "SELECT count(disputed_at) FROM payments WHERE status = 'captured'";
     await_rows(&pair.payments_db, seen, &["2"]).await;
-    stripe.change(lost_unannounced, StripeIntent::lose_dispute);
-    stripe.change(won, StripeIntent::win_dispute);
+    gateway.set_status(lost_unannounced, "refunded");
+    gateway.set_status(won, "captured");
     look_up_until(&pair, "SELECT count(*) FROM inbox_timeouts", "0").await;
     pair.await_status(lost_unannounced, "refunded").await;
-    assert_settled(&pair, &stripe, &[lost, lost_unannounced, won]).await;
+    assert_settled(&pair, &gateway, &[lost, lost_unannounced, won]).await;
     assert_eq!(pair.order(won).await.status, "paid");
-    assert_eq!(count_refund_requests(&stripe), 0);
-}
-
-#[tokio::test]
-async fn the_audit_finds_a_lost_dispute_although_its_charge_is_months_old() {
-    let stripe = FakeStripe::start(|_| StripeReply::Done).await;
-    let pair = pair(&stripe).start().await;
-    let old = paid(&pair).await;
-    stripe.age_intents(Duration::from_hours(100 * 24));
-    let months_pass = "UPDATE payments SET updated_at = now() - interval '100 days'";
-    run(&pair.payments_db, months_pass).await;
-    let orders = [old, paid(&pair).await];
-    for order in orders {
-        stripe.change(order, StripeIntent::open_dispute);
-        stripe.change(order, StripeIntent::lose_dispute);
-    }
-
-    let audit = audit_with(&pair, &stripe.settings(), &["--json"]).await;
-    assert_eq!(audit.code, 1, "{audit:?}");
-    assert_eq!(kinds(&audit.json())["charge_differs"].len(), 2);
-
-    for order in orders {
-        pair.cancel(order).await;
-        pair.await_status(order, "refunded").await;
-    }
-    assert_eq!(audit_with(&pair, &stripe.settings(), &[]).await.code, 0);
-    assert_eq!(count_refund_requests(&stripe), 0);
-}
-
-#[tokio::test]
-async fn the_audit_lists_an_order_that_is_refunded_and_whose_dispute_is_lost_too() {
-    let stripe = FakeStripe::start(|_| StripeReply::Done).await;
-    let pair = pair(&stripe).start().await;
-    let order = paid(&pair).await;
-    pair.cancel(order).await;
-    pair.await_status(order, "refunded").await;
-    stripe.change(order, StripeIntent::lose_dispute);
-
-    let audit = audit_with(&pair, &stripe.settings(), &[]).await;
-
-    assert_eq!(audit.code, 1, "{audit:?}");
-    for text in ["charge_returned_twice", "100 minor units of EUR too much"] {
-        assert!(audit.out.contains(text), "{audit:?}");
-    }
-    let [_, accept] = sql_blocks("docs/reconciliation.md", "Act on a finding");
-    let payment = pair.payment_of(order).await.unwrap().id.to_string();
-    let accept = accept.replace("0197a5c0-0000-7000-8000-000000000001", &payment);
-    run(&pair.payments_db, &accept).await;
-    assert_eq!(audit_with(&pair, &stripe.settings(), &[]).await.code, 0);
-}
-
-#[tokio::test]
-async fn a_rate_limit_does_not_make_the_audit_read_all_lost_disputes_again() {
-    let retrieves = AtomicUsize::new(0);
-    let stripe = FakeStripe::start(move |call| match call.step {
-        Step::Retrieve if retrieves.fetch_add(1, Ordering::Relaxed) % 2 == 1 => {
-            StripeReply::Error(429, "rate_limit")
-        }
-        _ => StripeReply::Done,
-    });
-    let stripe = stripe.await;
-    let pair = pair(&stripe).start().await;
-    for _ in 0..3 {
-        stripe.change(paid(&pair).await, StripeIntent::lose_dispute);
-    }
-
-    let flags = ["--json", "--audit-retry-delay=10ms"];
-    let audit = audit_with(&pair, &stripe.settings(), &flags).await;
-
-    assert_eq!(audit.code, 1, "{audit:?}");
-    assert_eq!(kinds(&audit.json())["charge_differs"].len(), 3);
+    assert_eq!(count_refund_requests(&gateway), 0);
 }
 
 #[tokio::test]
 async fn a_cancelled_order_waits_for_its_dispute_without_an_alert_and_is_refunded_after_a_win() {
-    let stripe = FakeStripe::start(|_| StripeReply::Done).await;
-    let pair = pair(&stripe).start().await;
-    let order = paid(&pair).await;
-    stripe.change(order, StripeIntent::open_dispute);
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    let pair = pair(&gateway).start().await;
+    let order = paid(&pair).await.id;
+    gateway.set_status(order, "disputed");
     pair.cancel(order).await;
     let_the_dispute_last(&pair).await;
     await_rows(&pair.payments_db, PROBLEMS, &[]).await;
-    assert_eq!(count_refund_requests(&stripe), 0);
+    let requests = count_refund_requests(&gateway);
+    assert_eq!(requests, 1, "only the first, which needs no look-up");
 
     // Without look-ups, the service could not know that the dispute is still open.
     let mut tx = pair.payments_db.begin().await.unwrap();
@@ -180,27 +116,27 @@ async fn a_cancelled_order_waits_for_its_dispute_without_an_alert_and_is_refunde
     let names_the_dispute = "SELECT problem LIKE '%dispute%' FROM outboxctl_problems()";
     look_up_until(&pair, names_the_dispute, "t").await;
 
-    stripe.change(order, StripeIntent::win_dispute);
+    gateway.set_status(order, "captured");
     look_up_until(&pair, "SELECT status FROM payments", "refunded").await;
-    assert_settled(&pair, &stripe, &[order]).await;
+    assert_settled(&pair, &gateway, &[order]).await;
 }
 
 #[tokio::test]
 async fn a_pending_refund_that_a_dispute_ends_is_requested_again_after_a_win() {
-    let stripe = FakeStripe::start(|call| match (call.step, call.attempt) {
-        (Step::Refund, 1) => StripeReply::RefundPending,
-        _ => StripeReply::Done,
+    let gateway = MockGateway::start(|call| match call.attempt {
+        1 if call.is_refund() => Reply::Pending(Duration::from_hours(1)),
+        _ => Reply::Done,
     });
-    let stripe = stripe.await;
-    let pair = pair(&stripe).start().await;
-    let order = paid(&pair).await;
+    let gateway = gateway.await.showing_pending_refunds();
+    let pair = pair(&gateway).start().await;
+    let order = paid(&pair).await.id;
     pair.cancel(order).await;
     await_payment(&pair, order, "refund_pending").await;
-    stripe.change(order, StripeIntent::open_dispute);
+    gateway.set_status(order, "disputed");
     let_the_dispute_last(&pair).await;
     await_rows(&pair.payments_db, PROBLEMS, &[]).await;
 
-    stripe.change(order, StripeIntent::win_dispute);
+    gateway.set_status(order, "captured");
     look_up_until(&pair, "SELECT status FROM payments", "refunded").await;
-    assert_eq!(stripe.intents()[0].refunds, ["failed", "succeeded"]);
+    assert_eq!(count_refund_requests(&gateway), 2);
 }

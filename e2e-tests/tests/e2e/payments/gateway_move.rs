@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use e2e_tests::{FakeStripe, MockGateway, Pair, Reply, Service, StripeReply};
+use e2e_tests::{MockGateway, Pair, Reply, Service};
 use test_support::outboxctl::{CtlOutput, capture};
 use test_support::processes::run_to_end;
 use test_support::requests::try_send;
@@ -11,7 +11,6 @@ use test_support::{Postgres, await_rows, eventually, http_client, private_folder
 use uuid::Uuid;
 
 use super::money::pair;
-use super::stripe_faults::{self, place};
 use crate::support::WAIT_TIMEOUT;
 use crate::support::health::await_unhealthy;
 use crate::support::orders::{event_of, paid};
@@ -97,11 +96,11 @@ async fn place_in_doubt(pair: &Pair, gateway: &MockGateway) -> Uuid {
 }
 
 #[tokio::test]
-async fn the_sandbox_and_another_account_charge_nothing_for_a_shop_that_uses_stripe() {
-    let stripe = FakeStripe::start(|_| StripeReply::Done).await;
-    let other = FakeStripe::start(|_| StripeReply::Done).await;
-    let pair = stripe_faults::pair(&stripe).start().await;
-    pair.await_status(place(&pair, 100).await, "paid").await;
+async fn the_sandbox_and_another_account_charge_nothing_for_a_shop_with_a_real_gateway() {
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    let other = MockGateway::start(|_| Reply::Done).await;
+    let pair = pair(&gateway).start().await;
+    paid(&pair).await;
     stop(&pair.payments[0]).await;
 
     let mut waiting = Vec::new();
@@ -111,10 +110,10 @@ async fn the_sandbox_and_another_account_charge_nothing_for_a_shop_that_uses_str
         }
         for (settings, reason) in [
             (&SANDBOX[..], IS_SANDBOX),
-            (&other.settings(), IS_OTHER_ACCOUNT),
+            (&[(URL, other.url())], IS_OTHER_ACCOUNT),
         ] {
             let wrong = start(&pair, settings).await;
-            let order = place(&pair, 100).await;
+            let order = pair.place(100, "EUR").await.id;
             await_readiness(&wrong, 503, reason).await;
             await_waiting(&pair, order, reason).await;
             stop(&wrong).await;
@@ -123,13 +122,13 @@ async fn the_sandbox_and_another_account_charge_nothing_for_a_shop_that_uses_str
     }
     let stored = "SELECT count(*), (SELECT count(*) FROM charge_intents) FROM payments";
     await_rows(&pair.payments_db, stored, &["1,0"]).await;
-    assert!(other.intents().is_empty());
+    assert_eq!(other.calls(), []);
 
     pair.payments[0].restart().await.unwrap();
     for order in waiting {
         pair.await_status(order, "paid").await;
     }
-    assert_eq!(stripe.charges().len(), 5);
+    assert_eq!(gateway.charges().len(), 5);
 }
 
 #[tokio::test]
@@ -161,30 +160,50 @@ async fn a_charge_in_doubt_keeps_other_gateways_out_although_no_payment_is_store
 }
 
 #[tokio::test]
+async fn a_charge_in_doubt_keeps_another_merchant_account_out() {
+    let gateway = failing_gateway().await;
+    let pair = super::webhooks::pair(&gateway).start().await;
+    let order = place_in_doubt(&pair, &gateway).await;
+    stop(&pair.payments[0]).await;
+    gateway.allow_look_ups();
+
+    let settings = [
+        ("DATABASE_URL", &*pair.payments_url),
+        ("NATS_URL", pair.nats.url()),
+        (URL, gateway.url()),
+        ("MERCHANT_ACCOUNT", "other"),
+    ];
+    let other = Service::start("own-provider", &settings).await.unwrap();
+    await_readiness(&other, 503, IS_OTHER_ACCOUNT).await;
+
+    pair.payments[0].restart().await.unwrap();
+    pair.await_status(order, "paid").await;
+    assert_eq!(gateway.calls().len(), 1);
+}
+
+#[tokio::test]
 async fn the_first_real_gateway_and_its_new_key_need_no_confirmation() {
     let pair = Pair::start().await;
     paid(&pair).await;
 
-    // The first key is mistyped, and leaves an intent that no account knows.
-    let wrong_key = FakeStripe::start(|_| StripeReply::Error(401, "api_key_expired")).await;
-    let mistyped = start(&pair, &wrong_key.settings()).await;
+    let wrong_key = MockGateway::start(|_| Reply::Status(401)).await;
+    let mistyped = start(&pair, &[(URL, wrong_key.url())]).await;
     await_readiness(&pair.payments[0], 503, IS_SANDBOX).await;
     stop(&pair.payments[0]).await;
-    let order = place(&pair, 100).await;
+    let order = pair.place(100, "EUR").await.id;
     await_waiting(&pair, order, "401").await;
     stop(&mistyped).await;
 
-    let stripe = FakeStripe::start(|_| StripeReply::Done).await;
-    let old_key = start(&pair, &stripe.settings()).await;
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    let old_key = start(&pair, &[(URL, gateway.url())]).await;
     pair.await_status(order, "paid").await;
-    let [url, ..] = stripe.settings();
-    let new_key = start(&pair, &[url, ("GATEWAY_API_KEY", "sk_test_new")]).await;
+    let new_key = start(&pair, &[(URL, gateway.url()), ("GATEWAY_API_KEY", "new")]).await;
     for service in [&new_key, &old_key] {
         service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     }
     stop(&old_key).await;
-    pair.await_status(place(&pair, 100).await, "paid").await;
-    assert_eq!(stripe.charges().len(), 2);
+    paid(&pair).await;
+    assert_eq!(gateway.charges().len(), 2);
 }
 
 #[tokio::test]

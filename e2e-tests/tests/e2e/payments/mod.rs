@@ -7,4 +7,4 @@ mod gateway_move;
 pub mod money;
 mod providers;
 mod stripe;
-mod stripe_faults;
+mod webhooks;

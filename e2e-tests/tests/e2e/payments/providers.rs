@@ -446,3 +446,57 @@ async fn a_gateway_on_this_machine_is_called_without_the_proxy() {
     let order = pair.place(100, "EUR").await.id;
     pair.await_status(order, "paid").await;
 }
+
+#[tokio::test]
+async fn a_pending_payment_is_a_problem_only_while_its_calls_keep_failing() {
+    let gateway = MockGateway::start(|_| Reply::Pending(Duration::from_hours(1))).await;
+    gateway.forbid_look_ups();
+    let pair = pair(&gateway).start().await;
+    let db = &pair.payments_db;
+    let order = pair.place(100, "EUR").await.id;
+    await_payment(&pair, order, "pending").await;
+    run(
+        db,
+        "UPDATE payments SET checked_at = now() - interval '1 hour'",
+    )
+    .await;
+    let problems = "SELECT problem LIKE '%no answer from the gateway%' FROM outboxctl_problems()";
+    await_rows(db, problems, &["t"]).await;
+
+    gateway.allow_look_ups();
+    await_rows(db, problems, &[]).await;
+    await_payment(&pair, order, "pending").await;
+}
+
+#[tokio::test]
+#[ignore = "long drill"]
+async fn only_an_operator_learns_that_a_card_is_reported_stolen() {
+    const CODES: [&str; 5] = [
+        "stolen_card",
+        "lost_card",
+        "fraudulent",
+        "merchant_blacklist",
+        "expired_card",
+    ];
+    let gateway =
+        MockGateway::start(|call| Reply::Declined(CODES[call.amount() as usize - 1])).await;
+    let pair = pair(&gateway).start().await;
+    for (amount, code) in (1..).zip(CODES) {
+        let order = pair.place(amount, "EUR").await.id;
+        pair.await_status(order, "declined").await;
+        let public = if code == "expired_card" {
+            code
+        } else {
+            "generic_decline"
+        };
+        assert_eq!(
+            pair.payment_of(order).await.unwrap().reason.as_deref(),
+            Some(public)
+        );
+        let stored = format!(
+            "SELECT reason, payload ->> 'reason' FROM payments JOIN outbox_events ON aggregate_id = id::text
+             WHERE order_id = '{order}'"
+        );
+        await_rows(&pair.payments_db, &stored, &[&format!("{code},{public}")]).await;
+    }
+}

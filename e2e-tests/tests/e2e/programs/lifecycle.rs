@@ -44,13 +44,6 @@ async fn payment_service_does_not_start_without_a_gateway() {
         text(&output.stderr).contains("PAYMENT_GATEWAY_URL: is required"),
         "{output:?}"
     );
-
-    let stripe = ("PAYMENT_GATEWAY_URL", "stripe+https://api.stripe.com");
-    assert!(
-        startup_error("payment-service", &[UNREACHABLE_DATABASE, stripe])
-            .await
-            .contains("GATEWAY_API_KEY")
-    );
 }
 
 #[tokio::test]
@@ -325,7 +318,7 @@ async fn the_stream_of_the_other_service_is_waited_for() {
         },
     )
     .await;
-    settings[0].1 = postgres.create_database("orders").await.unwrap();
+    settings[0].1 = postgres.create_database_of("order-service").await.unwrap();
     let orders = start("order-service", &settings).await;
     let api = Api::new(&orders, &payments);
     let order = api.place(uuid::Uuid::new_v4(), 100, "EUR").await.unwrap();

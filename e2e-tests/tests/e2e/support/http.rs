@@ -3,7 +3,7 @@
 use e2e_tests::Service;
 use reqwest::header::HeaderMap;
 use reqwest::{Client, Method, RequestBuilder};
-use serde_json::{Value, json};
+use serde_json::Value;
 use sqlx::{Connection, PgConnection};
 use test_support::http_client;
 pub use test_support::processes::{await_listening, start_without_broker};
@@ -103,7 +103,7 @@ impl Drop for SharedService {
 
 /// A valid `POST /orders` body.
 pub fn order_of(customer: Uuid) -> Value {
-    json!({"customer_id": customer, "total": {"amount": 12500, "currency": "EUR"}})
+    e2e_tests::order_body(customer, 12500, "EUR")
 }
 
 /// The header `Idempotency-Key`, with a key that no other request has.

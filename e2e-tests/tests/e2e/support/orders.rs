@@ -16,6 +16,11 @@ pub async fn paid(pair: &Pair) -> Order {
     pair.await_status(order.id, "paid").await
 }
 
+pub async fn await_payment(pair: &Pair, order: Uuid, status: &str) {
+    let sql = format!("SELECT status FROM payments WHERE order_id = '{order}'");
+    await_rows(&pair.payments_db, &sql, &[status]).await;
+}
+
 /// Places an order, and fails on a 503, after which [`Pair::place`] would try again.
 pub async fn place_at_first_try(pair: &Pair) -> Order {
     let request = http_client()

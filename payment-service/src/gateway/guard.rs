@@ -10,7 +10,7 @@
 //! And with the sandbox in place of the real gateway, every order would be paid without money.
 //!
 //! So an instance calls its gateway only while the table `accepted_gateways` has the fingerprint of
-//! its URL and API key. New settings get into that table in one of three ways:
+//! its URL, API key and account. New settings get into that table in one of three ways:
 //!
 //! - No real money can have moved yet, and no move was confirmed, as when a new shop leaves the sandbox.
 //! - The gateway knows a charge of this database, so only the key or the address is new.
@@ -19,11 +19,11 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use aws_lc_rs::digest::{SHA256, digest};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use outbox_core::telemetry::error_chain;
 use outbox_core::{HandlerError, with_db_timeout};
+use payment_gateway::{ChargeQuery, Gateway, GatewayConfig, Instrumented, SANDBOX};
 use service_kit::{AppState, StartError, WRONG_SETTINGS};
 use sqlx::{PgConnection, PgExecutor, PgPool};
 use time::OffsetDateTime;
@@ -32,7 +32,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::gateway::{self, ChargeQuery, Gateway, GatewayConfig, SANDBOX};
+use super::Connect;
 
 /// How often an instance checks its settings again.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -52,8 +52,9 @@ pub enum Refusal {
     )]
     Sandbox,
     #[error(
-        "PAYMENT_GATEWAY_URL and GATEWAY_API_KEY name an account that knows no charge of this \
-         database, so nothing is charged. Correct the settings, or run `payment-service confirm-move`"
+        "the gateway's settings name an account that knows no charge of this database, so nothing is \
+         charged. Correct PAYMENT_GATEWAY_URL, GATEWAY_API_KEY or your provider's own settings, or run \
+         `payment-service confirm-move`"
     )]
     OtherAccount,
     /// The gateway has given no answer, which says nothing about the account.
@@ -74,8 +75,9 @@ impl From<sqlx::Error> for Refusal {
 /// A gateway with one fixed URL and API key. An attempt makes all its calls through one `Account`,
 /// so a key that is replaced in its file cannot redirect a call that has passed the check.
 pub struct Account {
-    pub gateway: Arc<dyn Gateway>,
-    /// Identifies the URL and the API key, without revealing them.
+    pub gateway: Box<dyn Gateway>,
+    /// The settings as their files had them.
+    config: GatewayConfig,
     pub fingerprint: String,
     pub is_sandbox: bool,
     /// The result of the latest check of these settings. `None` until the first has ended.
@@ -84,13 +86,15 @@ pub struct Account {
 
 impl Account {
     /// Reads the settings, and sends no request.
-    pub fn new(config: &GatewayConfig) -> Result<Self, StartError> {
+    pub fn new(config: &GatewayConfig, connect: Connect) -> Result<Self, StartError> {
         let config = config.read_files()?;
+        let gateway = Box::new(Instrumented(connect(&config)?));
         Ok(Self {
-            gateway: gateway::connect(&config)?,
-            fingerprint: fingerprint(&config),
+            fingerprint: config.fingerprint(&*gateway),
             is_sandbox: config.url == SANDBOX,
             verdict: watch::Sender::new(None),
+            gateway,
+            config,
         })
     }
 
@@ -192,15 +196,6 @@ impl Account {
     }
 }
 
-fn fingerprint(config: &GatewayConfig) -> String {
-    if config.url == SANDBOX {
-        return SANDBOX.to_owned();
-    }
-    let api_key = config.api_key.as_deref().unwrap_or_default();
-    let settings = format!("{}\n{api_key}", config.url);
-    hex::encode(digest(&SHA256, settings.as_bytes()))
-}
-
 /// Waits for the intents that are being written, and holds new ones back until `tx` ends. The
 /// statement that records an intent checks `accepted_gateways` itself. So `tx` either sees an
 /// instance's intent, or that instance sees what `tx` has revoked.
@@ -284,14 +279,16 @@ impl History {
 /// Only the task [`watch`](Self::watch) makes the check, and the handlers read its latest result.
 pub struct Guard {
     config: GatewayConfig,
+    connect: Connect,
     latest: Mutex<Arc<Account>>,
 }
 
 impl Guard {
-    pub fn new(config: GatewayConfig) -> Result<Self, StartError> {
+    pub fn new(config: GatewayConfig, connect: Connect) -> Result<Self, StartError> {
         Ok(Self {
-            latest: Mutex::new(Arc::new(Account::new(&config)?)),
+            latest: Mutex::new(Arc::new(Account::new(&config, connect)?)),
             config,
+            connect,
         })
     }
 
@@ -322,8 +319,8 @@ impl Guard {
         let invalid = |error: StartError| Refusal::Unchecked(error.to_string());
         let config = self.config.read_files().map_err(invalid)?;
         let mut latest = self.latest();
-        if latest.fingerprint != fingerprint(&config) {
-            *latest = Arc::new(Account::new(&config).map_err(invalid)?);
+        if latest.config != config {
+            *latest = Arc::new(Account::new(&config, self.connect).map_err(invalid)?);
         }
         Ok(Arc::clone(&latest))
     }

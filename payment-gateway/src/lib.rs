@@ -1,6 +1,5 @@
-//! The payment gateway: what the service needs from a provider, in the service's own terms. The
-//! handlers call only the trait in this module, and each submodule for a provider translates those
-//! calls into the provider's API.
+//! The payment gateway: what payment-service needs from a provider, in the service's own terms. The
+//! handlers call only the trait [`Gateway`], and each provider translates those calls into its API.
 //!
 //! A call to a provider cannot be rolled back, and its response can be lost. You might expect an
 //! idempotency key to make a repeated call safe, but a key is not enough. Providers forget a key
@@ -9,56 +8,50 @@
 //! only the provider's current state, and [looks a payment up](Gateway::look_up) before repeating a
 //! call.
 //!
-//! # Add a provider
-//!
-//! The provider must be able to find a charge by its `payment_id`, or to create a charge without
-//! moving money, as Stripe does. Otherwise the service cannot learn what has become of a call whose
-//! response was lost. A provider that reports outcomes only by webhook needs an adapter instead,
-//! which stores those outcomes and answers the look-ups of docs/protocol.md.
-//!
-//! 1. Implement [`Gateway`] in a new module. If the provider charges in two requests, let
-//!    `prepares_charges` return true.
-//! 2. Add a line for the provider's URL scheme to [`connect`].
-//! 3. If the provider needs other credentials than a bearer token, add them to [`GatewayConfig`].
-//! 4. Add the provider to the contract test, `e2e-tests/tests/e2e/payments/contract.rs`, which every
-//!    implementation must pass.
+//! Your own provider needs no change to this crate: see "Add a provider" in docs/gateway.md.
 
-mod client;
+#[expect(
+    missing_debug_implementations,
+    reason = "the output would have secrets"
+)]
+pub mod client;
+mod config;
+pub mod contract;
 mod http;
 mod instrumented;
 mod sandbox;
-mod stripe;
+pub mod stripe;
 
 use std::fmt;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use axum::http::HeaderMap;
 use outbox_core::HandlerError;
+pub use reqwest;
+use reqwest::header::HeaderMap;
 use serde::{Deserialize, Serialize};
-use service_kit::StartError;
-use service_kit::config::secret;
 use time::OffsetDateTime;
 use uuid::Uuid;
 
-use self::client::{API_KEY_SETTING, optional_secret};
-use self::http::HttpGateway;
-use self::instrumented::Instrumented;
-use self::sandbox::Sandbox;
-use self::stripe::Stripe;
-
-/// The value of `PAYMENT_GATEWAY_URL` that selects the built-in sandbox.
-pub const SANDBOX: &str = "sandbox";
+pub use self::config::{GatewayConfig, SANDBOX, own_setting};
+pub use self::http::HttpGateway;
+pub use self::instrumented::{GATEWAY_CALLS, Instrumented};
+pub use self::sandbox::Sandbox;
 
 /// A bank takes up to three months to decide a dispute, and this allows for twice as long.
-pub(crate) const MAX_DISPUTE_TIME: Duration = Duration::from_hours(180 * 24);
-
-const URL_SETTING: &str = "PAYMENT_GATEWAY_URL";
+pub const MAX_DISPUTE_TIME: Duration = Duration::from_hours(180 * 24);
 
 /// A payment provider.
 #[async_trait]
 pub trait Gateway: Send + Sync {
+    /// Returns each value that selects the provider's account, apart from `PAYMENT_GATEWAY_URL` and
+    /// `GATEWAY_API_KEY`, which always count. A merchant account, a user name and a client id do.
+    ///
+    /// When one of the values changes, the service first checks that the account knows its charges.
+    /// If you left the merchant account out, and somebody changed it while a charge is in doubt, the
+    /// retry would find no charge, and both accounts would take the money.
+    fn account(&self) -> Vec<&str>;
+
     /// Asks for the money, and returns the resulting charge.
     ///
     /// If the provider declines the card, return a charge with the status `Declined`, and not an
@@ -81,7 +74,8 @@ pub trait Gateway: Send + Sync {
     async fn look_up(&self, query: &ChargeQuery<'_>) -> Result<Option<Charge>, GatewayError>;
 
     /// Returns all the money of a charge to the customer, or cancels the charge if the charge is
-    /// still pending. The result is the new status of the charge.
+    /// still pending. The result is the new status of the charge, which may be `RefundPending`, or
+    /// `Pending` for a cancellation that finishes later.
     ///
     /// The service may call this method several times for one charge, and with different
     /// idempotency keys. The provider must never pay back more than the charge has taken.
@@ -105,13 +99,13 @@ pub trait Gateway: Send + Sync {
         false
     }
 
-    /// Verifies that a webhook comes from the provider. Returns `None` if the webhook names no
-    /// payment. By default, every webhook is refused.
+    /// Verifies that a webhook comes from the provider. Returns one notification for each payment
+    /// that the webhook names. By default, every webhook is refused.
     fn verify_webhook(
         &self,
         _headers: &HeaderMap,
         _body: &[u8],
-    ) -> Result<Option<Webhook>, WebhookError> {
+    ) -> Result<Vec<Notification>, WebhookError> {
         Err(WebhookError::NotConfigured)
     }
 
@@ -134,61 +128,6 @@ pub trait PreparedCharges: Send + Sync {
     /// For example, if two instances prepare `pi_1` and `pi_2` for one payment and `pi_1` is stored
     /// first, both instances get `pi_1` back. Nobody confirms `pi_2`, so the customer pays once.
     async fn choose(&self, payment_id: Uuid, charge_id: &str) -> Result<String, GatewayError>;
-}
-
-/// How to reach a provider. The URL and the secrets may have the form `file:PATH`. The service
-/// reads such a file for each attempt, so you can replace a secret without a restart.
-#[derive(Clone)]
-pub struct GatewayConfig {
-    /// The provider's URL, such as `stripe+https://api.stripe.com`, or the word `sandbox`. The
-    /// scheme selects the provider.
-    pub url: String,
-    /// The API key, which each request carries as a bearer token.
-    pub api_key: Option<String>,
-    /// The secret with which the provider signs its webhooks.
-    pub webhook_secret: Option<String>,
-    /// Timeout of each HTTP request to the provider.
-    pub timeout: Duration,
-}
-
-impl GatewayConfig {
-    /// Returns these settings with the URL and the API key that their files have now.
-    pub(crate) fn read_files(&self) -> Result<Self, StartError> {
-        Ok(Self {
-            url: secret(URL_SETTING, &self.url)?,
-            api_key: optional_secret(API_KEY_SETTING, self.api_key.as_deref())?,
-            ..self.clone()
-        })
-    }
-}
-
-/// Leaves the secrets out, and the URL, which may contain one.
-impl fmt::Debug for GatewayConfig {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("GatewayConfig")
-            .field("timeout", &self.timeout)
-            .finish_non_exhaustive()
-    }
-}
-
-/// Returns the provider that `config.url` names. This function sends no request, so it succeeds
-/// even while the provider is down.
-///
-/// # Errors
-/// The URL names no known provider, or a setting that the provider needs is missing or invalid.
-pub fn connect(config: &GatewayConfig) -> Result<Arc<dyn Gateway>, StartError> {
-    let config = &config.read_files()?;
-    let gateway: Box<dyn Gateway> = match config.url.split_once("://") {
-        None if config.url == SANDBOX => Box::new(Sandbox::new()),
-        Some(("http" | "https", _)) => Box::new(HttpGateway::new(config)?),
-        Some(("stripe+http" | "stripe+https", _)) => Box::new(Stripe::new(config)?),
-        _ => {
-            let problem =
-                "must begin with https://, http:// or stripe+https://, or be the word sandbox";
-            return Err(StartError::setting(URL_SETTING, problem));
-        }
-    };
-    Ok(Arc::new(Instrumented(gateway)))
 }
 
 /// A request for the money of an order.
@@ -288,7 +227,7 @@ impl Charge {
     /// holding the customer's money. For example, a captured charge wins over a refunded charge.
     ///
     /// A payment has several charges if a prepared charge was never confirmed.
-    fn furthest(charges: Vec<Self>) -> Option<Self> {
+    pub fn furthest(charges: Vec<Self>) -> Option<Self> {
         charges
             .into_iter()
             .max_by_key(|charge| match charge.status {
@@ -401,7 +340,8 @@ pub enum GatewayError {
 }
 
 impl GatewayError {
-    pub(crate) fn in_doubt(reason: impl ToString) -> Self {
+    /// Returns [`InDoubt`](Self::InDoubt), without a time to wait.
+    pub fn in_doubt(reason: impl ToString) -> Self {
         Self::InDoubt {
             reason: reason.to_string(),
             retry_after: None,
@@ -409,7 +349,7 @@ impl GatewayError {
     }
 
     /// Returns how long the provider has asked the service to wait, if it has asked.
-    pub(crate) fn retry_after(&self) -> Option<Duration> {
+    pub fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Unavailable { retry_after, .. } | Self::InDoubt { retry_after, .. } => {
                 *retry_after
@@ -421,7 +361,7 @@ impl GatewayError {
     /// Converts this error into a handler error that makes the library retry the event. Such
     /// retries never make the event a dead letter, because the fault lies with the gateway and not
     /// with the event.
-    pub(crate) fn retry(self) -> HandlerError {
+    pub fn retry(self) -> HandlerError {
         match self.retry_after() {
             Some(delay) => HandlerError::RetryAfter(delay, self.into()),
             None => HandlerError::Unavailable(self.into()),
@@ -429,9 +369,9 @@ impl GatewayError {
     }
 }
 
-/// A verified webhook that may be about one of the service's payments.
+/// What a verified webhook says about one payment, which need not be a payment of this service.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Webhook {
+pub struct Notification {
     /// How the webhook names its payment.
     pub subject: Subject,
     /// What the webhook is about. The service uses this only to skip a needless look-up.
@@ -475,6 +415,9 @@ pub enum WebhookError {
     /// The signature is valid but too old, so somebody may be replaying a recorded webhook.
     #[error("the signature has expired")]
     Expired,
+    /// The signature is valid, but the body does not have the form that the provider documents.
+    #[error("the body cannot be read")]
+    Unreadable,
     /// The signature is valid, but the event has only the id of its object, which does not lead to a
     /// payment.
     #[error("this is a thin event, and the service needs snapshot events")]

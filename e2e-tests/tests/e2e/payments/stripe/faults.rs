@@ -4,22 +4,23 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use e2e_tests::{
-    FakeStripe, Pair, PairBuilder, Step, StripeCall, StripeIntent, StripeReply, WEBHOOK_SECRET,
-    send_webhook,
+use e2e_tests::stripe::{
+    FakeStripe, Step, StripeCall, StripeIntent, StripeReply, WEBHOOK_SECRET, send_webhook,
 };
+use e2e_tests::{Pair, PairBuilder, Provider};
 use futures::{StreamExt, stream};
 use serde_json::json;
 use test_support::collector::Collector;
 use test_support::outboxctl::kinds;
-use test_support::requests::send;
 use test_support::rows::run;
 use test_support::{Postgres, await_count, await_rows, eventually, http_client};
 use uuid::Uuid;
 
-use super::money::audit_with;
-use super::stripe::{VISA, await_payment};
+use super::VISA;
+use crate::payments::money::audit_with;
+use crate::payments::webhooks::await_look_ups;
 use crate::support::WAIT_TIMEOUT;
+use crate::support::orders::await_payment;
 use crate::support::outboxctl::payments_ctl;
 use crate::support::write_off::write_off;
 
@@ -63,11 +64,11 @@ async fn await_paid(pair: &Pair, condition: &str, count: usize) {
 }
 
 /// The account agrees with the orders, and nothing waits.
-pub async fn assert_settled(pair: &Pair, stripe: &FakeStripe, orders: &[Uuid]) {
+async fn assert_settled(pair: &Pair, stripe: &FakeStripe, orders: &[Uuid]) {
     pair.assert_guarantees(&orders.iter().copied().collect())
         .await;
     eventually(WAIT_TIMEOUT, "the account agrees", async || {
-        let findings = pair.checker().await.check_stripe(stripe).await.unwrap();
+        let findings = stripe.check(&pair.checker().await).await.unwrap();
         if findings.is_empty() {
             Ok(())
         } else {
@@ -78,25 +79,14 @@ pub async fn assert_settled(pair: &Pair, stripe: &FakeStripe, orders: &[Uuid]) {
 }
 
 /// Sends a webhook about the order's payment, and waits until a look-up has followed.
-pub async fn notify(pair: &Pair, stripe: &FakeStripe, event_type: &str, order: Uuid) {
-    let count_checks = async || -> i64 {
-        let sql = "SELECT count(*) FROM processed_events WHERE consumer = 'timeouts'";
-        sqlx::query_scalar(sql)
-            .fetch_one(&pair.payments_db)
+async fn notify(pair: &Pair, stripe: &FakeStripe, event_type: &str, order: Uuid) {
+    let send = async {
+        stripe
+            .notify(&pair.payments[0], event_type, order)
             .await
             .unwrap()
     };
-    let before = count_checks().await;
-    let status = stripe.notify(&pair.payments[0], event_type, order);
-    assert_eq!(status.await.unwrap(), 200);
-    eventually(WAIT_TIMEOUT, "the payment is looked up", async || {
-        if count_checks().await > before {
-            Ok(())
-        } else {
-            Err(before)
-        }
-    })
-    .await;
+    await_look_ups(pair, 1, send).await;
 }
 
 #[tokio::test]
@@ -136,97 +126,6 @@ async fn a_webhook_needs_a_valid_and_recent_signature() {
         200
     );
     await_rows(&pair.payments_db, checks, &["0,1"]).await;
-}
-
-#[tokio::test]
-async fn refused_webhooks_cause_one_warning_and_leave_the_service_healthy() {
-    let stripe = FakeStripe::start(ordinary).await;
-    let pair = pair(&stripe)
-        .payment_setting("RUST_LOG", "warn")
-        .start()
-        .await;
-    let service = &pair.payments[0];
-
-    for _ in 0..70 {
-        let sent = send_webhook(service, "charge.refunded", Uuid::nil(), "whsec_other", 0);
-        assert_eq!(sent.await.unwrap(), 400);
-    }
-
-    // A slow ping of the database may fail one check, but no response may mention the webhooks.
-    eventually(WAIT_TIMEOUT, "the service is healthy", async || {
-        let health = send(http_client().get(service.admin_url("/health/status"))).await;
-        assert!(
-            !health.body.to_lowercase().contains("webhook"),
-            "{health:?}"
-        );
-        (health.status == 200).then_some(()).ok_or(health)
-    })
-    .await;
-    // A process that ends does not wait long for a slow disk, so it could lose the warning.
-    eventually(WAIT_TIMEOUT, "the warning is logged", async || {
-        let log = service.log();
-        log.contains("GATEWAY_WEBHOOK_SECRET")
-            .then_some(())
-            .ok_or(log)
-    })
-    .await;
-    // The log is complete only when the process has ended.
-    service.terminate(WAIT_TIMEOUT).await.unwrap();
-    let log = service.log();
-    assert_eq!(log.matches("GATEWAY_WEBHOOK_SECRET").count(), 1, "{log}");
-    assert!(!log.contains(WEBHOOK_SECRET), "{log}");
-}
-
-#[tokio::test]
-async fn the_webhooks_that_confirm_a_final_payment_cost_no_look_up() {
-    const DECLINED: i64 = 113;
-    let stripe = FakeStripe::start(|call| match (call.step, call.amount) {
-        (Step::Confirm, DECLINED) => StripeReply::Declined("expired_card"),
-        _ => ordinary(call),
-    });
-    let stripe = stripe.await;
-    let pair = pair(&stripe)
-        .payment_setting("GATEWAY_RATE", "8")
-        .start()
-        .await;
-    let [paid, declined, refunded] = [
-        place(&pair, 100).await,
-        place(&pair, DECLINED).await,
-        place(&pair, 200).await,
-    ];
-    pair.await_status(refunded, "paid").await;
-    pair.cancel(refunded).await;
-    for (order, status, event_types) in [
-        (
-            paid,
-            "paid",
-            "charge.succeeded charge.updated payment_intent.succeeded",
-        ),
-        (
-            declined,
-            "declined",
-            "charge.failed payment_intent.payment_failed payment_intent.canceled",
-        ),
-        (
-            refunded,
-            "refunded",
-            "charge.succeeded refund.created refund.updated charge.refunded",
-        ),
-    ] {
-        pair.await_status(order, status).await;
-        for event_type in event_types.split(' ').chain(["payment_intent.created"]) {
-            let sent = stripe.notify(&pair.payments[0], event_type, order);
-            assert_eq!(sent.await.unwrap(), 200);
-        }
-    }
-    // A webhook commits its timeout before it responds, so none can be on its way.
-    let checks = "SELECT (SELECT count(*) FROM inbox_timeouts), count(*) FROM processed_events
-                  WHERE consumer = 'timeouts'";
-    await_rows(&pair.payments_db, checks, &["0,0"]).await;
-
-    stripe.change(paid, StripeIntent::refund_in_dashboard);
-    notify(&pair, &stripe, "charge.refunded", paid).await;
-    pair.await_status(paid, "refunded").await;
 }
 
 #[tokio::test]
@@ -359,40 +258,6 @@ async fn a_refund_that_the_bank_returns_is_critical_and_is_not_repeated() {
 
 #[tokio::test]
 #[ignore = "long drill"]
-async fn a_payment_that_an_operator_has_taken_over_is_never_refunded() {
-    let is_refused = Arc::new(AtomicBool::new(true));
-    let refused = Arc::clone(&is_refused);
-    let stripe = FakeStripe::start(move |call| match call.step {
-        Step::Refund if refused.load(Ordering::SeqCst) => {
-            StripeReply::Error(400, "balance_insufficient")
-        }
-        _ => StripeReply::Done,
-    });
-    let stripe = stripe.await;
-    let pair = pair(&stripe).payment_setting("GATEWAY_PROCESSING_TIME", "10ms");
-    let pair = pair.start().await;
-    let order = place(&pair, 100).await;
-    pair.await_status(order, "paid").await;
-    pair.cancel(order).await;
-    let ctl = payments_ctl(&pair);
-    ctl.await_problem("is not refunded: balance_insufficient")
-        .await;
-
-    write_off(&pair, pair.payment_of(order).await.unwrap().id).await;
-    await_rows(
-        &pair.payments_db,
-        "SELECT count(*) FROM inbox_timeouts",
-        &["0"],
-    )
-    .await;
-    is_refused.store(false, Ordering::SeqCst);
-    notify(&pair, &stripe, "charge.refunded", order).await;
-    assert_eq!(stripe.intents()[0].refunds, [""; 0]);
-    ctl.json(&["status"]).await;
-}
-
-#[tokio::test]
-#[ignore = "long drill"]
 async fn an_order_is_declined_only_when_its_intent_can_no_longer_succeed() {
     const SECOND_CARD_IS_FASTER: i64 = 301;
     let stripe = FakeStripe::start(|call| match (call.step, call.amount) {
@@ -453,27 +318,6 @@ const AN_HOUR_PASSES: &str = "UPDATE payments SET checked_at = checked_at - inte
                               UPDATE charge_intents SET created_at = created_at - interval '1 hour'";
 const WITHOUT_ANSWER: &str =
     "SELECT problem LIKE '%no answer from the gateway%' FROM outboxctl_problems()";
-
-#[tokio::test]
-async fn a_pending_payment_is_a_problem_only_while_its_calls_keep_failing() {
-    let is_broken = Arc::new(AtomicBool::new(true));
-    let broken = Arc::clone(&is_broken);
-    let stripe = FakeStripe::start(move |call| match call.step {
-        Step::Retrieve if broken.load(Ordering::SeqCst) => StripeReply::Error(403, "forbidden"),
-        _ => ordinary(call),
-    });
-    let stripe = stripe.await;
-    let pair = pair(&stripe).start().await;
-    place(&pair, NEEDS_AUTHENTICATION).await;
-    let status = "SELECT status FROM payments";
-    await_rows(&pair.payments_db, status, &["pending"]).await;
-    run(&pair.payments_db, AN_HOUR_PASSES).await;
-    await_rows(&pair.payments_db, WITHOUT_ANSWER, &["t"]).await;
-
-    is_broken.store(false, Ordering::SeqCst);
-    await_rows(&pair.payments_db, WITHOUT_ANSWER, &[]).await;
-    await_rows(&pair.payments_db, status, &["pending"]).await;
-}
 
 #[tokio::test]
 #[ignore = "long drill"]
@@ -588,42 +432,6 @@ async fn a_test_key_is_named_in_the_log_and_in_the_status() {
             assert_eq!(text.contains("is a test key of Stripe"), is_named, "{text}");
             assert!(!text.contains(key), "{text}");
         }
-    }
-}
-
-#[tokio::test]
-#[ignore = "long drill"]
-async fn only_an_operator_learns_that_a_card_is_reported_stolen() {
-    const CODES: [&str; 5] = [
-        "stolen_card",
-        "lost_card",
-        "fraudulent",
-        "merchant_blacklist",
-        "expired_card",
-    ];
-    let stripe = FakeStripe::start(|call| match call.step {
-        Step::Confirm => StripeReply::Declined(CODES[call.amount as usize - 1]),
-        _ => StripeReply::Done,
-    });
-    let stripe = stripe.await;
-    let pair = pair(&stripe).start().await;
-    for (amount, code) in (1..).zip(CODES) {
-        let order = place(&pair, amount).await;
-        pair.await_status(order, "declined").await;
-        let public = if code == "expired_card" {
-            code
-        } else {
-            "generic_decline"
-        };
-        assert_eq!(
-            pair.payment_of(order).await.unwrap().reason.as_deref(),
-            Some(public)
-        );
-        let stored = format!(
-            "SELECT reason, payload ->> 'reason' FROM payments JOIN outbox_events ON aggregate_id = id::text
-             WHERE order_id = '{order}'"
-        );
-        await_rows(&pair.payments_db, &stored, &[&format!("{code},{public}")]).await;
     }
 }
 

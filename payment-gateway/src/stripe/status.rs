@@ -2,7 +2,7 @@
 
 use super::api::Api;
 use super::objects::{Dispute, Intent, Refund};
-use crate::gateway::{Charge, ChargeStatus, GatewayError};
+use crate::{Charge, ChargeStatus, GatewayError};
 
 /// Stripe fails a pending refund for this reason when a dispute begins. The card is not at fault, so
 /// another refund can succeed after the dispute.
@@ -15,7 +15,7 @@ pub async fn to_charge(api: &Api, intent: &Intent) -> Result<Charge, GatewayErro
     Ok(to_charge_and_overpaid(api, intent).await?.0)
 }
 
-/// Also returns [`ListedCharge::overpaid`](crate::gateway::ListedCharge::overpaid).
+/// Also returns [`ListedCharge::overpaid`](crate::ListedCharge::overpaid).
 pub async fn to_charge_and_overpaid(
     api: &Api,
     intent: &Intent,

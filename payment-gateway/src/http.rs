@@ -21,12 +21,21 @@ use super::{
 /// The gateway's reason for a decline is stored, logged and published, so its length is limited.
 const MAX_REASON_CHARS: usize = 200;
 
+/// The provider for any server that speaks the HTTP protocol of docs/protocol.md.
+#[expect(
+    missing_debug_implementations,
+    reason = "the output would have secrets"
+)]
 pub struct HttpGateway {
     client: Client,
 }
 
 #[async_trait]
 impl Gateway for HttpGateway {
+    fn account(&self) -> Vec<&str> {
+        Vec::new()
+    }
+
     async fn charge(
         &self,
         request: &ChargeRequest,
@@ -51,7 +60,7 @@ impl Gateway for HttpGateway {
 
     async fn look_up(&self, query: &ChargeQuery<'_>) -> Result<Option<Charge>, GatewayError> {
         let payment_id = query.payment_id;
-        let request = self.client.request(
+        let request = self.client.bearer_request(
             Method::GET,
             &["charges"],
             &[("payment_id", &payment_id.to_string())],
@@ -106,7 +115,11 @@ impl Gateway for HttpGateway {
         let since = since.unix_timestamp().max(0).to_string();
         let mut query = vec![("since", &*since)];
         query.extend(cursor.map(|after| ("after", after)));
-        let response = fetch_page(self.client.request(Method::GET, &["charges"], &query)).await?;
+        let response = fetch_page(
+            self.client
+                .bearer_request(Method::GET, &["charges"], &query),
+        )
+        .await?;
         let has_no_list = matches!(
             response.status,
             StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED
@@ -144,6 +157,7 @@ impl Gateway for HttpGateway {
 }
 
 impl HttpGateway {
+    /// Sends no request. Fails if the URL or the API key is malformed.
     pub fn new(config: &GatewayConfig) -> Result<Self, StartError> {
         Ok(Self {
             client: Client::new(config)?,
@@ -151,7 +165,7 @@ impl HttpGateway {
     }
 
     async fn post(&self, path: &str, key: Uuid, body: &Value) -> Result<Response, GatewayError> {
-        let request = self.client.request(Method::POST, &[path], &[]);
+        let request = self.client.bearer_request(Method::POST, &[path], &[]);
         send(
             request
                 .header("Idempotency-Key", key.to_string())

@@ -38,11 +38,12 @@ use self::api::{Api, parse};
 use self::objects::{ApiError, Dispute, Intent};
 use self::search::IntentSearch;
 use self::status::{to_charge, to_charge_and_overpaid};
-use super::client::{API_KEY_SETTING, Client, Response, optional_secret, send};
+use super::client::{Client, Response, send};
+use super::config::{API_KEY_SETTING, URL_SETTING};
 use super::{
     Charge, ChargePage, ChargeQuery, ChargeRequest, ChargeStatus, Gateway, GatewayConfig,
-    GatewayError, ListedCharge, MAX_DISPUTE_TIME, PreparedCharges, RefundRequest, URL_SETTING,
-    Webhook, WebhookError,
+    GatewayError, ListedCharge, MAX_DISPUTE_TIME, Notification, PreparedCharges, RefundRequest,
+    WebhookError,
 };
 
 /// Asks Stripe to include the refunds in its response. An intent keeps the status `succeeded` even
@@ -57,16 +58,23 @@ const OTHER_MINOR_UNITS: [&str; 3] = ["ISK", "MGA", "UGX"];
 /// Begins a cursor of `list` that names the old intents with a lost dispute which are still to be read.
 const LOST_INTENTS: &str = "lost:";
 
-const WEBHOOK_SECRET_SETTING: &str = "GATEWAY_WEBHOOK_SECRET";
-
+/// An account at Stripe.
+#[expect(
+    missing_debug_implementations,
+    reason = "the output would have secrets"
+)]
 pub struct Stripe {
     api: Api,
     search: IntentSearch,
-    webhook_secret: Option<String>,
+    config: GatewayConfig,
 }
 
 #[async_trait]
 impl Gateway for Stripe {
+    fn account(&self) -> Vec<&str> {
+        Vec::new()
+    }
+
     async fn charge(
         &self,
         request: &ChargeRequest,
@@ -154,8 +162,8 @@ impl Gateway for Stripe {
         &self,
         headers: &HeaderMap,
         body: &[u8],
-    ) -> Result<Option<Webhook>, WebhookError> {
-        let secret = self.webhook_secret().ok().flatten();
+    ) -> Result<Vec<Notification>, WebhookError> {
+        let secret = self.config.read_webhook_secret().ok().flatten();
         webhook::verify(&secret.ok_or(WebhookError::NotConfigured)?, headers, body)
     }
 
@@ -168,13 +176,14 @@ impl Gateway for Stripe {
 }
 
 impl Stripe {
+    /// Sends no request. Fails if the API key is missing, or if a setting is malformed.
     pub fn new(config: &GatewayConfig) -> Result<Self, StartError> {
         let stripe = Self {
             api: Api {
                 client: Client::new(config)?,
             },
             search: IntentSearch::default(),
-            webhook_secret: config.webhook_secret.clone(),
+            config: config.clone(),
         };
         if stripe.api.client.api_key.is_none() {
             return Err(StartError::setting(
@@ -190,12 +199,8 @@ impl Stripe {
                 "must have no path, as in stripe+https://api.stripe.com",
             ));
         }
-        stripe.webhook_secret()?;
+        config.read_webhook_secret()?;
         Ok(stripe)
-    }
-
-    fn webhook_secret(&self) -> Result<Option<String>, StartError> {
-        optional_secret(WEBHOOK_SECRET_SETTING, self.webhook_secret.as_deref())
     }
 
     /// Creates the intent for a payment, without confirming the intent.
@@ -392,4 +397,11 @@ fn may_be_replayed_fault(response: &Response) -> bool {
     let is_about_order = ApiError::of(response).is_some_and(|error| error.is_about_order());
     response.status.is_server_error()
         || (response.status == StatusCode::BAD_REQUEST && !is_about_order)
+}
+
+#[test]
+fn a_fingerprint_that_an_earlier_release_has_stored_still_matches() {
+    let config = GatewayConfig::new("stripe+https://api.stripe.com", Some("sk_test_1"));
+    let stored = "194f714666c6f7c5cdb1a8485f14d93ea630d2c20b637bd79f4e40a3be6fb711";
+    assert_eq!(config.fingerprint(&Stripe::new(&config).unwrap()), stored);
 }

@@ -5,8 +5,8 @@ use serde::Deserialize;
 use serde_json::Value;
 use uuid::Uuid;
 
-use crate::gateway::GatewayError;
-use crate::gateway::client::Response;
+use crate::GatewayError;
+use crate::client::Response;
 
 #[derive(Deserialize)]
 pub struct List<T> {

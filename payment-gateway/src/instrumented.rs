@@ -1,23 +1,31 @@
-//! Wraps a provider, so that each charge, look-up and refund gets a tracing span and is counted in
-//! `gateway_calls_total`. `connect` wraps every provider, so a new provider needs no code for this.
+//! The spans and the metric of the calls to a provider.
 
 use async_trait::async_trait;
-use axum::http::HeaderMap;
 use outbox_core::telemetry::TRACE;
+use reqwest::header::HeaderMap;
 use time::OffsetDateTime;
 use tracing::Instrument;
 use tracing::field::Empty;
 
 use super::{
     Charge, ChargePage, ChargeQuery, ChargeRequest, ChargeStatus, Gateway, GatewayError,
-    PreparedCharges, RefundRequest, Webhook, WebhookError,
+    Notification, PreparedCharges, RefundRequest, WebhookError,
 };
-use crate::metrics::GATEWAY_CALLS;
 
+/// The name of the metric that counts the calls.
+pub const GATEWAY_CALLS: &str = "gateway_calls_total";
+
+/// Gives each charge, look-up and refund a tracing span, and counts it. payment-service wraps every
+/// provider in this type, so a new provider needs no code for that.
+#[expect(missing_debug_implementations, reason = "a provider need not have it")]
 pub struct Instrumented(pub Box<dyn Gateway>);
 
 #[async_trait]
 impl Gateway for Instrumented {
+    fn account(&self) -> Vec<&str> {
+        self.0.account()
+    }
+
     async fn charge(
         &self,
         request: &ChargeRequest,
@@ -66,7 +74,7 @@ impl Gateway for Instrumented {
         &self,
         headers: &HeaderMap,
         body: &[u8],
-    ) -> Result<Option<Webhook>, WebhookError> {
+    ) -> Result<Vec<Notification>, WebhookError> {
         self.0.verify_webhook(headers, body)
     }
 }

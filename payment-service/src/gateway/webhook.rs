@@ -14,12 +14,12 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
 use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
 use outbox_core::{EventContext, Outbox, timeouts};
+use payment_gateway::{Notification, Subject, WebhookError};
 use service_kit::AppState;
 use service_kit::http::{Problem, RawBody, run_detached};
 use utoipa_axum::router::OpenApiRouter;
 
-use crate::gateway::{Subject, Webhook, WebhookError};
-use crate::guard::Guard;
+use crate::gateway::guard::Guard;
 use crate::settlement::CheckPayment;
 use crate::store;
 
@@ -37,20 +37,23 @@ async fn receive(
     headers: HeaderMap,
     RawBody(body): RawBody,
 ) -> Result<StatusCode, Problem> {
-    let webhook = guard
+    let notifications = guard
         .unchecked()
         .gateway
         .verify_webhook(&headers, &body)
         .inspect_err(log_refusal)
         .map_err(|error| match error {
             WebhookError::NotConfigured => Problem::not_found(error.to_string()),
-            WebhookError::InvalidSignature | WebhookError::Expired | WebhookError::Thin => {
-                Problem::bad_request(error.to_string())
-            }
+            _ => Problem::bad_request(error.to_string()),
         })?;
-    if let Some(webhook) = webhook {
-        run_detached(&state.tasks, check_now(state.outbox, context, webhook)).await?;
-    }
+    // After an error, the provider sends the whole webhook again, which does no harm.
+    let check_all = async move {
+        for notification in notifications {
+            check_now(&state.outbox, &context, notification).await?;
+        }
+        Ok::<_, outbox_core::Error>(())
+    };
+    run_detached(&state.tasks, check_all).await?;
     Ok(StatusCode::OK)
 }
 
@@ -66,6 +69,7 @@ fn log_refusal(error: &WebhookError) {
             "check GATEWAY_WEBHOOK_SECRET"
         }
         WebhookError::Expired => "check this machine's clock",
+        WebhookError::Unreadable => "check the format that the webhook is set to",
         WebhookError::Thin => "replace the webhook with one that sends snapshot events",
     };
     if LIMIT.check_key(&advice).is_ok() {
@@ -76,9 +80,9 @@ fn log_refusal(error: &WebhookError) {
 /// Schedules a `CheckPayment` that is due at once. If the payment has a later check scheduled, the
 /// new timeout replaces that check.
 async fn check_now(
-    outbox: Outbox,
-    context: EventContext,
-    Webhook { subject, topic }: Webhook,
+    outbox: &Outbox,
+    context: &EventContext,
+    Notification { subject, topic }: Notification,
 ) -> Result<(), outbox_core::Error> {
     let payment = match subject {
         Subject::Payment(id) => store::find(outbox.pool(), id).await?,
@@ -95,7 +99,7 @@ async fn check_now(
         return Ok(());
     }
     let payment_id = payment.id;
-    let mut tx = outbox.begin(&context).await?;
+    let mut tx = outbox.begin(context).await?;
     timeouts::schedule(
         &mut tx,
         payment_id,

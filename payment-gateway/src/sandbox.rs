@@ -20,7 +20,7 @@ const DECLINED_ENDING: i64 = 13;
 const PENDING_AMOUNT: i64 = 1414;
 const PENDING_TIME: Duration = Duration::from_secs(3);
 
-/// The module `guard` tells the sandbox's charges from real ones by this prefix.
+/// payment-service tells the sandbox's charges from real ones by this prefix.
 const ID_PREFIX: &str = "sandbox-";
 
 /// How many charges the sandbox keeps in memory. If the service asks by id for a charge that the
@@ -28,10 +28,13 @@ const ID_PREFIX: &str = "sandbox-";
 /// captured.
 const CAPACITY: usize = 10_000;
 
+/// A provider for development, which moves no money.
+#[derive(Debug)]
 pub struct Sandbox {
     charges: Mutex<LruCache<Uuid, Entry>>,
 }
 
+#[derive(Debug)]
 struct Entry {
     status: ChargeStatus,
     created_at: Instant,
@@ -39,6 +42,10 @@ struct Entry {
 
 #[async_trait]
 impl Gateway for Sandbox {
+    fn account(&self) -> Vec<&str> {
+        Vec::new()
+    }
+
     async fn charge(
         &self,
         request: &ChargeRequest,
@@ -99,13 +106,15 @@ impl Gateway for Sandbox {
     }
 }
 
-impl Sandbox {
-    pub fn new() -> Self {
+impl Default for Sandbox {
+    fn default() -> Self {
         Self {
             charges: Mutex::new(LruCache::new(CAPACITY)),
         }
     }
+}
 
+impl Sandbox {
     fn find(&self, payment_id: Uuid) -> Option<Charge> {
         let mut charges = self.charges();
         let entry = charges.get_mut(&payment_id)?;

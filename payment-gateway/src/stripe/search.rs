@@ -16,8 +16,8 @@ use uuid::Uuid;
 
 use super::api::{Api, CLOCK_TOLERANCE, parse, unix_time};
 use super::objects::{Intent, List};
-use crate::gateway::GatewayError;
-use crate::gateway::client::send;
+use crate::GatewayError;
+use crate::client::send;
 
 /// How far Stripe's search can be behind: <https://docs.stripe.com/search#data-freshness>.
 const SEARCH_LAG: Duration = Duration::from_hours(1);

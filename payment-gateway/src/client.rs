@@ -1,6 +1,6 @@
-//! The HTTP client that the providers share. The client adds the credentials, and limits the time
-//! and the size of a response. It also classifies the failures that mean the same with every
-//! provider, such as a refused connection or a 429.
+//! The HTTP client that the providers share. The client limits the time and the size of a response.
+//! It also classifies the failures that mean the same with every provider, such as a refused
+//! connection or a 429.
 
 use std::time::{Duration, SystemTime};
 
@@ -8,11 +8,9 @@ use reqwest::header::{HeaderMap, HeaderValue, RETRY_AFTER};
 use reqwest::{Method, RequestBuilder, StatusCode, Url};
 use serde::de::DeserializeOwned;
 use service_kit::StartError;
-use service_kit::config::secret;
 
-use super::{GatewayConfig, GatewayError, URL_SETTING};
-
-pub const API_KEY_SETTING: &str = "GATEWAY_API_KEY";
+use crate::config::{API_KEY_SETTING, URL_SETTING};
+use crate::{GatewayConfig, GatewayError};
 
 const MAX_RESPONSE_BYTES: usize = 256 * 1024;
 
@@ -20,14 +18,17 @@ const MAX_RESPONSE_BYTES: usize = 256 * 1024;
 const MAX_PAGE_BYTES: usize = 64 * 1024 * 1024;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Builds requests for [`send`]. That function also takes the requests of a reqwest client of your
+/// own, which you need for a client certificate.
 pub struct Client {
     http: reqwest::Client,
     /// The provider's URL, with a scheme such as `stripe+https` reduced to `https`.
-    pub url: Url,
-    pub api_key: Option<String>,
+    pub(crate) url: Url,
+    pub(crate) api_key: Option<String>,
 }
 
 impl Client {
+    /// Fails if the URL is malformed, or if the API key does not fit into a header.
     pub fn new(config: &GatewayConfig) -> Result<Self, StartError> {
         if let Some(Err(_)) = config.api_key.as_deref().map(HeaderValue::from_str) {
             let problem = "must be one line, without control characters";
@@ -51,7 +52,8 @@ impl Client {
         })
     }
 
-    /// Builds a request whose path is the base URL followed by the segments in `path`.
+    /// Builds a request whose path is the base URL followed by the segments in `path`. The request
+    /// has no credentials yet.
     pub fn request(&self, method: Method, path: &[&str], query: &[(&str, &str)]) -> RequestBuilder {
         let mut url = self.url.clone();
         if let Ok(mut segments) = url.path_segments_mut() {
@@ -60,7 +62,17 @@ impl Client {
         if !query.is_empty() {
             url.query_pairs_mut().extend_pairs(query);
         }
-        let request = self.http.request(method, url);
+        self.http.request(method, url)
+    }
+
+    /// Does the same as [`request`](Self::request), and adds the API key as a bearer token.
+    pub fn bearer_request(
+        &self,
+        method: Method,
+        path: &[&str],
+        query: &[(&str, &str)],
+    ) -> RequestBuilder {
+        let request = self.request(method, path, query);
         match &self.api_key {
             Some(key) => request.bearer_auth(key),
             None => request,
@@ -74,14 +86,11 @@ fn base_url(url: &str) -> Result<Url, StartError> {
     Url::parse(&url[start..]).map_err(|error| StartError::setting(URL_SETTING, error))
 }
 
-/// Reads a secret that need not be set. An empty value counts as not set.
-pub fn optional_secret(setting: &str, value: Option<&str>) -> Result<Option<String>, StartError> {
-    let secret = value.map(|value| secret(setting, value)).transpose()?;
-    Ok(secret.filter(|secret| !secret.is_empty()))
-}
-
+/// A response that has arrived whole.
 pub struct Response {
+    /// Any status except 401 and 429, which [`send`] turns into errors.
     pub status: StatusCode,
+    /// The body, which may quote a secret.
     pub body: Vec<u8>,
 }
 
@@ -188,16 +197,11 @@ mod tests {
 
     #[test]
     fn an_api_key_may_end_in_a_line_end_but_must_be_one_line() {
-        let client = |key: &str| {
-            let config = GatewayConfig {
-                url: "http://127.0.0.1:1".to_owned(),
-                api_key: Some(key.to_owned()),
-                webhook_secret: None,
-                timeout: PAGE_TIMEOUT,
-            };
-            Client::new(&config.read_files()?)
-        };
-        let request = client("key\n").unwrap().request(Method::GET, &[], &[]);
+        let client =
+            |key| Client::new(&GatewayConfig::new("http://127.0.0.1:1", Some(key)).read_files()?);
+        let request = client("key\n")
+            .unwrap()
+            .bearer_request(Method::GET, &[], &[]);
         assert_eq!(
             request.build().unwrap().headers()["authorization"],
             "Bearer key"

@@ -31,10 +31,8 @@ pub struct StripeIntent {
     pub(crate) created: u64,
     currency: String,
     decline_code: Option<&'static str>,
-    /// Why the failed refunds have failed.
-    failure_reason: &'static str,
     /// The status of a dispute over the whole amount.
-    dispute: Option<&'static str>,
+    pub(crate) dispute: Option<&'static str>,
 }
 
 impl StripeIntent {
@@ -53,7 +51,6 @@ impl StripeIntent {
             created: unix_time(),
             currency: field("currency").to_owned(),
             decline_code: None,
-            failure_reason: "expired_or_canceled_card",
             dispute: None,
         }
     }
@@ -90,40 +87,22 @@ impl StripeIntent {
         }
     }
 
-    /// The customer disputes the whole amount, which ends a pending refund.
-    pub fn open_dispute(&mut self) {
-        self.dispute = Some("needs_response");
-        if self.refunds.last() == Some(&"pending") {
-            self.return_refund();
-            self.failure_reason = "charge_for_pending_refund_disputed";
-        }
-    }
-
-    /// The bank decides for the shop, which has the money again.
-    pub fn win_dispute(&mut self) {
-        self.dispute = Some("won");
-    }
-
     /// The bank decides for the customer. The intent still says `succeeded`, and has no refund.
     pub fn lose_dispute(&mut self) {
         self.dispute = Some("lost");
-    }
-
-    pub(crate) fn is_withheld_by_dispute(&self) -> bool {
-        self.dispute.is_some_and(|status| status != "won")
     }
 
     /// A dispute inherits no metadata from its intent.
     pub(crate) fn dispute_to_json(&self) -> Option<Value> {
         Some(json!({
             "id": self.id.replace("pi_", "du_"), "status": self.dispute?, "amount": self.amount,
-            "payment_intent": self.id, "is_charge_refundable": !self.is_withheld_by_dispute(), "metadata": {},
+            "payment_intent": self.id, "is_charge_refundable": false, "metadata": {},
         }))
     }
 
     pub(crate) fn is_refundable(&self) -> bool {
         self.status == "succeeded"
-            && !self.is_withheld_by_dispute()
+            && self.dispute.is_none()
             && self.refunds.iter().all(|refund| *refund == "failed")
     }
 
@@ -135,7 +114,7 @@ impl StripeIntent {
 
     pub(crate) fn to_json(&self) -> Value {
         let refunds = self.refunds.iter().rev().map(|status| {
-            let reason = (*status == "failed").then_some(self.failure_reason);
+            let reason = (*status == "failed").then_some("expired_or_canceled_card");
             json!({"amount": self.amount, "status": status, "failure_reason": reason})
         });
         let charge = json!({
@@ -157,9 +136,6 @@ impl StripeIntent {
     /// Returns the object of a webhook about this intent. A charge has a copy of its intent's metadata,
     /// but a refund has only the metadata of its own request.
     pub(crate) fn webhook_object(&self, event_type: &str) -> Value {
-        if event_type.starts_with("charge.dispute.") {
-            return json!(self.dispute_to_json());
-        }
         if !event_type.starts_with("refund.") && event_type != "charge.refund.updated" {
             return json!({"metadata": self.to_json()["metadata"]});
         }

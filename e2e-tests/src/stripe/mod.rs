@@ -4,7 +4,11 @@
 //! - It replays the first response to an idempotency key, even a 400 or a 500.
 //! - Its search is an hour behind, and its list has the newest intents first.
 //! - A customer can pay an intent after a failed attempt, and a bank can send a refund back.
-//! - A refund can be pending, and a customer can dispute a charge.
+//! - A customer can win a dispute over a charge.
+
+mod account;
+mod localstripe;
+mod nemesis;
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,8 +24,11 @@ use test_support::{FakeServer, Service, http_client};
 use tokio::sync::watch;
 use uuid::Uuid;
 
+pub use self::account::StripeIntent;
+use self::account::{card_error, unix_time};
+pub use self::localstripe::LocalStripe;
+pub(crate) use self::nemesis::start_for_nemesis;
 use crate::ledger::LedgerCharge;
-use crate::stripe_account::{StripeIntent, card_error, unix_time};
 
 /// The secret with which [`send_webhook`] signs, unless a test wants a wrong one.
 pub const WEBHOOK_SECRET: &str = "whsec_test";
@@ -73,8 +80,6 @@ pub enum StripeReply {
     Error(u16, &'static str),
     /// A confirmation fails with this decline code.
     Declined(&'static str),
-    /// A refund is accepted, and stays pending.
-    RefundPending,
     /// A confirmation needs 3-D Secure. At each of these times, the customer does something.
     RequiresAction(&'static [TimedChange]),
 }
@@ -117,11 +122,6 @@ impl FakeStripe {
         ]
     }
 
-    /// While this is set, requests wait unprocessed.
-    pub fn hold(&self, is_held: bool) {
-        self.server.is_held.send_replace(is_held);
-    }
-
     /// Forgets every idempotency key, as Stripe does after a day.
     pub fn forget_keys(&self) {
         self.server.books().responses.clear();
@@ -156,7 +156,7 @@ impl FakeStripe {
     }
 
     /// Sends payment-service a webhook about the confirmed intent of an order, or about that intent's
-    /// charge, dispute or last refund. Returns the status.
+    /// charge or last refund. Returns the status.
     pub async fn notify(
         &self,
         service: &Service,
@@ -232,11 +232,7 @@ async fn send_signed(
     let time = unix_time() - age;
     let key = hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
     let tag = hmac::sign(&key, format!("{time}.{body}").as_bytes());
-    let signature: String = tag
-        .as_ref()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let signature = hex::encode(tag);
     let response = http_client()
         .post(service.url("/webhooks/gateway"))
         .header("Stripe-Signature", format!("t={time},v1=00,v1={signature}"))
@@ -478,22 +474,18 @@ fn apply_to_intent(intent: &mut StripeIntent, request: &Request, reply: StripeRe
         (Step::Confirm, _) => intent.status = "succeeded",
         (Step::Cancel, _) if !intent.status.starts_with("requires_") => return unexpected_state(),
         (Step::Cancel, _) => intent.cancel(),
-        (Step::Refund, _) if intent.is_withheld_by_dispute() => {
+        (Step::Refund, _) if intent.dispute.is_some() => {
             return error(400, "charge_disputed");
         }
         (Step::Refund, _) if !intent.is_refundable() => {
             return error(400, "charge_already_refunded");
         }
         (Step::Refund, _) => {
-            let status = match reply {
-                StripeReply::RefundPending => "pending",
-                _ => "succeeded",
-            };
-            intent.refunds.push(status);
+            intent.refunds.push("succeeded");
             intent.api_refunds += 1;
             let payment_id = request.form.get("metadata[payment_id]");
             intent.refund_payment_id = payment_id.and_then(|id| id.parse().ok());
-            return ok(json!({"id": "re_1", "status": status}));
+            return ok(json!({"id": "re_1", "status": "succeeded"}));
         }
         _ => {}
     }

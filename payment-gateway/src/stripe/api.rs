@@ -7,8 +7,8 @@ use reqwest::{Method, RequestBuilder, StatusCode};
 use serde::de::DeserializeOwned;
 
 use super::objects::{ApiError, Intent, List, Listed};
-use crate::gateway::GatewayError;
-use crate::gateway::client::{Client, Response, fetch_page};
+use crate::GatewayError;
+use crate::client::{Client, Response, fetch_page};
 
 /// The version of the API that each request asks for, in the header `Stripe-Version`. Without that
 /// header, the account's default version would decide the shape of the responses.
@@ -121,7 +121,7 @@ impl Api {
 
     fn request(&self, method: Method, path: &[&str], query: &[(&str, &str)]) -> RequestBuilder {
         self.client
-            .request(method, &[&["v1"], path].concat(), query)
+            .bearer_request(method, &[&["v1"], path].concat(), query)
             .header("Stripe-Version", API_VERSION)
     }
 }

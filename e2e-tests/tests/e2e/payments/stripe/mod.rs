@@ -1,40 +1,47 @@
 //! Stripe: against localstripe or Stripe's test mode, and against recorded shapes for what
 //! localstripe lacks.
 
+mod disputes;
+mod faults;
+
 use std::assert_matches;
 use std::time::{Instant, SystemTime};
 
 use axum::http::{StatusCode, Uri};
 use axum::{Json, Router};
-use e2e_tests::{LocalStripe, Pair, WEBHOOK_SECRET, send_webhook};
-use payment_service::gateway::{self, Charge, ChargeQuery, ChargeStatus, Gateway, GatewayError};
+use e2e_tests::Pair;
+use e2e_tests::stripe::{FakeStripe, LocalStripe, Step, StripeReply, WEBHOOK_SECRET, send_webhook};
+use payment_gateway::contract::{FirstCharge, Inputs, assert_contract, new_request, refund};
+use payment_gateway::stripe::Stripe;
+use payment_gateway::{Charge, ChargeQuery, ChargeStatus, Gateway, GatewayConfig, GatewayError};
 use serde_json::{Value, json};
-use test_support::{Postgres, await_rows, eventually, http_client};
+use test_support::processes::{UNREACHABLE_DATABASE, startup_error};
+use test_support::{Postgres, eventually, http_client};
 use tokio::net::TcpListener;
 use uuid::Uuid;
 
-use super::contract::{FirstCharge, config, new_request, refund};
+use super::contract::BY_AMOUNT;
 use super::money::audit_with;
 use crate::support::WAIT_TIMEOUT;
+use crate::support::orders::await_payment;
 
 /// Test payment methods that both servers know: <https://docs.stripe.com/testing>.
-pub const VISA: &str = "pm_card_visa";
-pub const DECLINED_CARD: &str = "pm_card_chargeCustomerFail";
+const VISA: &str = "pm_card_visa";
+const DECLINED_CARD: &str = "pm_card_chargeCustomerFail";
 
 /// Stripe's name and localstripe's number of a card that needs 3-D Secure.
-pub const AUTHENTICATION_CARD: (&str, &str) =
-    ("pm_card_authenticationRequired", "4000002760003184");
+const AUTHENTICATION_CARD: (&str, &str) = ("pm_card_authenticationRequired", "4000002760003184");
 
 /// The account that `STRIPE_TEST_URL` and `STRIPE_TEST_KEY` name, or else a localstripe.
-pub struct StripeAccount {
+struct StripeAccount {
     url: String,
-    pub key: String,
+    key: String,
     local: Option<LocalStripe>,
     http: reqwest::Client,
 }
 
 impl StripeAccount {
-    pub async fn get() -> Self {
+    async fn get() -> Self {
         let Ok(url) = std::env::var("STRIPE_TEST_URL") else {
             return Self::local().await;
         };
@@ -63,11 +70,11 @@ impl StripeAccount {
         }
     }
 
-    pub fn gateway_url(&self) -> String {
+    fn gateway_url(&self) -> String {
         format!("stripe+{}", self.url)
     }
 
-    pub async fn payment_method(&self, (name, number): (&str, &str)) -> String {
+    async fn payment_method(&self, (name, number): (&str, &str)) -> String {
         if self.local.is_none() {
             return name.to_owned();
         }
@@ -146,9 +153,42 @@ async fn place(pair: &Pair, payment_method: &str) -> Uuid {
         .id
 }
 
-pub async fn await_payment(pair: &Pair, order: Uuid, status: &str) {
-    let sql = format!("SELECT status FROM payments WHERE order_id = '{order}'");
-    await_rows(&pair.payments_db, &sql, &[status]).await;
+fn connect(url: &str, key: &str) -> Stripe {
+    Stripe::new(&GatewayConfig::new(url, Some(key))).unwrap()
+}
+
+#[tokio::test]
+#[ignore = "needs localstripe"]
+async fn stripe_meets_the_contract() {
+    let account = StripeAccount::get().await;
+    let inputs = Inputs {
+        captured: (500, VISA),
+        declined: (500, DECLINED_CARD),
+        pending: (500, &account.payment_method(AUTHENTICATION_CARD).await),
+    };
+    let stripe = connect(&account.gateway_url(), &account.key);
+    assert_contract(&stripe, inputs).await.unwrap();
+}
+
+#[tokio::test]
+async fn the_fake_stripe_meets_the_contract() {
+    let stripe = FakeStripe::start(|call| match (call.step, call.amount) {
+        (Step::Confirm, 513) => StripeReply::Declined("insufficient_funds"),
+        (Step::Confirm, 1414) => StripeReply::RequiresAction(&[]),
+        _ => StripeReply::Done,
+    });
+    let stripe = stripe.await;
+    let [(_, url), (_, key), _] = stripe.settings();
+    assert_contract(&connect(url, key), BY_AMOUNT)
+        .await
+        .unwrap();
+}
+
+#[tokio::test]
+async fn stripe_needs_an_api_key() {
+    let url = ("PAYMENT_GATEWAY_URL", "stripe+http://127.0.0.1:1");
+    let error = startup_error("payment-service", &[UNREACHABLE_DATABASE, url]).await;
+    assert!(error.contains("GATEWAY_API_KEY"), "{error}");
 }
 
 #[tokio::test]
@@ -289,9 +329,7 @@ async fn a_webhook_brings_the_look_up_forward() {
 }
 
 /// A Stripe that answers each request by its path and query.
-async fn scripted(
-    script: impl Fn(&Uri) -> (u16, Value) + Clone + Send + Sync + 'static,
-) -> std::sync::Arc<dyn Gateway> {
+async fn scripted(script: impl Fn(&Uri) -> (u16, Value) + Clone + Send + Sync + 'static) -> Stripe {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("stripe+http://{}", listener.local_addr().unwrap());
     let router = Router::new().fallback(async move |uri: Uri| {
@@ -299,7 +337,7 @@ async fn scripted(
         (StatusCode::from_u16(status).unwrap(), Json(body))
     });
     tokio::spawn(axum::serve(listener, router).into_future());
-    gateway::connect(&config(&url, Some("sk_test_scripted"))).unwrap()
+    connect(&url, "sk_test_scripted")
 }
 
 fn succeeded(id: &str, payment_id: Uuid, created: u64, refunds: &Value) -> Value {
@@ -368,6 +406,10 @@ async fn a_refund_is_final_only_when_it_has_succeeded() {
             ChargeStatus::RefundFailed("lost_or_stolen_card".to_owned()),
         ),
         (
+            json!([{"amount": 500, "status": "failed", "failure_reason": "charge_for_pending_refund_disputed"}]),
+            ChargeStatus::Captured,
+        ),
+        (
             json!([{"amount": 500, "status": "succeeded"}, {"amount": 500, "status": "failed"}]),
             ChargeStatus::Refunded,
         ),
@@ -378,7 +420,7 @@ async fn a_refund_is_final_only_when_it_has_succeeded() {
             _ => (200, succeeded("pi_1", Uuid::nil(), 0, &refunds)),
         });
         assert_eq!(
-            refund(&*stripe.await, &new_request((500, VISA)), "pi_1").await,
+            refund(&stripe.await, &new_request((500, VISA)), "pi_1").await,
             Ok(expected)
         );
     }
@@ -407,7 +449,7 @@ async fn the_refunds_beyond_the_ten_that_a_charge_embeds_count_too() {
             (200, intent)
         }
     });
-    assert_eq!(status_of(&*stripe.await).await, ChargeStatus::Refunded);
+    assert_eq!(status_of(&stripe.await).await, ChargeStatus::Refunded);
 }
 
 #[tokio::test]
@@ -449,6 +491,9 @@ async fn only_a_lost_dispute_over_all_that_is_left_returns_the_money() {
     ] {
         let (status, case_type) = status.split_once(' ').unwrap_or((status, "chargeback"));
         let stripe = scripted(move |uri| {
+            if uri.path() == "/v1/refunds" {
+                return (500, json!({}));
+            }
             if uri.path() == "/v1/disputes" {
                 let dispute = json!({"id": "du_1", "status": status, "amount": amount,
                                      "payment_method_details": {"card": {"case_type": case_type}},
@@ -460,11 +505,12 @@ async fn only_a_lost_dispute_over_all_that_is_left_returns_the_money() {
             intent["latest_charge"]["disputed"] = true.into();
             (200, intent)
         });
-        assert_eq!(
-            status_of(&*stripe.await).await,
-            expected,
-            "{status} {amount}"
-        );
+        let stripe = stripe.await;
+        assert_eq!(status_of(&stripe).await, expected, "{status} {amount}");
+        if expected != ChargeStatus::Captured {
+            let refunded = refund(&stripe, &new_request((500, VISA)), "pi_1").await;
+            assert_eq!(refunded, Ok(expected), "no refund is requested");
+        }
     }
 }
 

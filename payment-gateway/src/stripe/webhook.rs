@@ -6,9 +6,9 @@ use serde_json::Value;
 use subtle::ConstantTimeEq;
 
 use super::api::{CLOCK_TOLERANCE, unix_time};
-use crate::gateway::{Subject, Topic, Webhook, WebhookError};
+use crate::{Notification, Subject, Topic, WebhookError};
 
-/// Checks the signature and the age of a webhook. Returns `None` if the webhook names no payment.
+/// Checks the signature and the age of a webhook. An event of Stripe names at most one payment.
 ///
 /// The header `Stripe-Signature` has the form `t=TIME,v1=SIGNATURE`, where the signature is an HMAC
 /// of the time and the body.
@@ -16,7 +16,7 @@ pub fn verify(
     secret: &str,
     headers: &HeaderMap,
     body: &[u8],
-) -> Result<Option<Webhook>, WebhookError> {
+) -> Result<Vec<Notification>, WebhookError> {
     let header = headers
         .get("Stripe-Signature")
         .and_then(|value| value.to_str().ok())
@@ -45,26 +45,29 @@ pub fn verify(
         return Err(WebhookError::Expired);
     }
 
-    let event: Value = serde_json::from_slice(body).unwrap_or_default();
+    let event: Value = serde_json::from_slice(body).map_err(|_| WebhookError::Unreadable)?;
     if event["object"] == "v2.core.event" {
         return Err(WebhookError::Thin);
     }
+    Ok(Vec::from_iter(to_notification(&event)))
+}
+
+fn to_notification(event: &Value) -> Option<Notification> {
     // Our intents, their charges and our refunds have the payment's id in their metadata. A dispute
     // and a refund from the dashboard only name their intent.
     let object = &event["data"]["object"];
     let payment_id = object["metadata"]["payment_id"]
         .as_str()
         .and_then(|id| id.parse().ok());
-    let subject = match (payment_id, object["payment_intent"].as_str()) {
-        (Some(payment_id), _) => Subject::Payment(payment_id),
-        (None, Some(intent_id)) => Subject::Charge(intent_id.to_owned()),
-        (None, None) => return Ok(None),
+    let subject = match payment_id {
+        Some(payment_id) => Subject::Payment(payment_id),
+        None => Subject::Charge(object["payment_intent"].as_str()?.to_owned()),
     };
     let topic = topic_of(
         event["type"].as_str().unwrap_or_default(),
         object["status"].as_str().unwrap_or_default(),
     );
-    Ok(Some(Webhook { subject, topic }))
+    Some(Notification { subject, topic })
 }
 
 /// `status` is that of the event's object: <https://docs.stripe.com/api/events/types>.
@@ -80,5 +83,40 @@ fn topic_of(event_type: &str, status: &str) -> Topic {
         }
         _ if event_type.starts_with("charge.dispute.") => Topic::Dispute,
         _ => Topic::Other,
+    }
+}
+
+#[test]
+fn each_type_of_event_has_its_topic() {
+    for (topic, event_types) in [
+        (Topic::Captured, "charge.succeeded payment_intent.succeeded"),
+        (
+            Topic::Refund,
+            "refund.created refund.updated charge.refunded",
+        ),
+        (Topic::RefundFailed, "refund.failed"),
+        (
+            Topic::Dispute,
+            "charge.dispute.created charge.dispute.closed",
+        ),
+        (
+            Topic::Other,
+            "charge.updated charge.failed payment_intent.created",
+        ),
+        (
+            Topic::Other,
+            "payment_intent.payment_failed payment_intent.canceled",
+        ),
+    ] {
+        for event_type in event_types.split(' ') {
+            let object = serde_json::json!({"payment_intent": "pi_1", "metadata": {}});
+            let event = serde_json::json!({"type": event_type, "data": {"object": object}});
+            let subject = Subject::Charge("pi_1".to_owned());
+            assert_eq!(
+                to_notification(&event),
+                Some(Notification { subject, topic }),
+                "{event_type}"
+            );
+        }
     }
 }
