@@ -1,4 +1,4 @@
-//! The commands that change an order. The way of an event begins here.
+//! The commands that change an order. Events originate here.
 //!
 //! A command must both change the order and tell other services about the change. If the command
 //! committed first and then published to the broker, a crash between the two steps would leave an
@@ -11,7 +11,8 @@ use service_kit::http::Caller;
 use uuid::Uuid;
 
 use crate::events::Money;
-use crate::order::{CancelError, NewOrder, Order, Request};
+use crate::new_order::{NewOrder, Total};
+use crate::order::{CancelError, Order, Request};
 use crate::store;
 
 /// Stores new orders and their events `OrderCreated`, which commit together or not at all. Returns
@@ -60,8 +61,9 @@ pub async fn cancel_order(
         .await?
         .filter(|order| caller.may_access(order.customer_id))
         .ok_or(OrderError::NotFound)?;
+    let from = order.status;
     if let Some(cancelled) = order.cancel()? {
-        order.updated_at = store::update(&mut tx, &order).await?;
+        order.updated_at = store::update(&mut tx, &order, from).await?;
         tx.append(order.id, order.version, &cancelled)?;
         tx.commit().await?;
     }
@@ -100,16 +102,19 @@ pub async fn probe(outbox: Outbox) -> Result<(), BoxError> {
     };
     let order = NewOrder {
         customer_id: Uuid::nil(),
-        total,
+        total: Total {
+            amount: 1,
+            currency: "EUR".to_owned(),
+        },
         payment_method: None,
     };
     let key = Uuid::now_v7().to_string();
-    let request = Request::new(order, key, EventContext::new("probe"));
+    let request = Request::new(order, total, key, EventContext::new("probe"));
     let created = request.to_event();
     let mut tx = outbox.begin_new(&request.context).await?;
     let order = store::insert(&mut tx, &[request]).await?.pop().flatten();
     let order = order.ok_or("the order was not stored")?;
     tx.append(order.id, order.version, &created)?;
-    store::update(&mut tx, &order).await?;
+    store::update(&mut tx, &order, order.status).await?;
     Ok(tx.dry_run().await?)
 }

@@ -75,9 +75,10 @@ impl Handler<PaymentCaptured> for PaymentEventHandler {
         event: &Received<PaymentCaptured>,
     ) -> Result<(), HandlerError> {
         let mut order = lock(tx, event.data.order_id).await?;
+        let from = order.status;
         if let Some(paid) = order.pay(event.data.payment_id) {
             tx.append(order.id, order.version, &paid)?;
-            store::update(tx, &order).await?;
+            store::update(tx, &order, from).await?;
         }
         Ok(())
     }
@@ -90,9 +91,10 @@ impl Handler<PaymentDeclined> for PaymentEventHandler {
         event: &Received<PaymentDeclined>,
     ) -> Result<(), HandlerError> {
         let mut order = lock(tx, event.data.order_id).await?;
+        let from = order.status;
         if let Some(declined) = order.decline(event.data.payment_id, event.data.reason.clone()) {
             tx.append(order.id, order.version, &declined)?;
-            store::update(tx, &order).await?;
+            store::update(tx, &order, from).await?;
         }
         Ok(())
     }
@@ -105,9 +107,10 @@ impl Handler<PaymentRefunded> for PaymentEventHandler {
         event: &Received<PaymentRefunded>,
     ) -> Result<(), HandlerError> {
         let mut order = lock(tx, event.data.order_id).await?;
+        let from = order.status;
         if let Some(refunded) = order.refund(event.data.payment_id) {
             tx.append(order.id, order.version, &refunded)?;
-            store::update(tx, &order).await?;
+            store::update(tx, &order, from).await?;
         }
         Ok(())
     }

@@ -25,8 +25,8 @@ use uuid::Uuid;
 
 use crate::commands::{OrderError, cancel_order};
 use crate::idempotency;
-use crate::new_order::OrderBody;
-use crate::order::{NewOrder, Order, Request, Status};
+use crate::new_order::NewOrder;
+use crate::order::{Order, Request, Status};
 use crate::store::{self, Cursor, Filter};
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -61,7 +61,7 @@ pub fn routes(state: &AppState, new_orders: NewOrders) -> OpenApiRouter {
 #[utoipa::path(
     post, path = "/orders",
     // Without an example of the whole body, Postman invents values that the service refuses.
-    request_body(content = OrderBody, example = json!({
+    request_body(content = NewOrder, example = json!({
         "customer_id": "0197a5c0-0000-7000-8000-000000000009",
         "total": {"amount": 12500, "currency": "EUR"},
         "payment_method": "pm_card_visa",
@@ -82,17 +82,17 @@ async fn place(
     caller: Caller,
     _: NoParameters,
     headers: HeaderMap,
-    JsonBody(body): JsonBody<OrderBody>,
+    JsonBody(order): JsonBody<NewOrder>,
 ) -> Result<Response, Problem> {
     let key = idempotency_key(&headers, &caller)?;
-    let order = NewOrder::from(body);
     if let Some(id) = caller.id.filter(|id| *id != order.customer_id) {
         return Err(Problem::new(
             StatusCode::FORBIDDEN,
             format!("customer_id must be {id}"),
         ));
     }
-    let request = Request::new(order, key, context);
+    let total = order.price();
+    let request = Request::new(order, total, key, context);
     let place = async move {
         if let Some(order) = new_orders.submit(request.clone()).await? {
             crash_point!("order.after_commit");

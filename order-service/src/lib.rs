@@ -34,9 +34,9 @@ use crate::handler::{PaymentCaptured, PaymentDeclined, PaymentEventHandler, Paym
 use crate::repair::OrderRepairer;
 
 /// The name of the service, and also of its durable consumer, under which the broker and the
-/// database remember which events the service has handled. Under a new name, every event that the
-/// stream still holds would be applied again. So if you rename the service, keep the old name in
-/// each `Subscription`.
+/// database remember which events the service has handled. Under a new name, every event would take
+/// effect a second time, so the service refuses to start. If you rename the service, keep the old name
+/// in each `Subscription`.
 pub const SERVICE: &str = "order-service";
 
 /// Runs the program, which either serves or carries out a command such as `migrate`.

@@ -15,27 +15,18 @@ use time::OffsetDateTime;
 use utoipa::ToSchema;
 use uuid::Uuid;
 
-use crate::events::{
-    Money, OrderCancelled, OrderCreated, OrderDeclined, OrderPaid, OrderRefunded, PaymentMethod,
-};
-
-/// The order that a client asks for, after validation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewOrder {
-    pub customer_id: Uuid,
-    pub total: Money,
-    /// Only payment-service needs the payment method, so the payment method travels in
-    /// `OrderCreated` and is not stored in `orders`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub payment_method: Option<PaymentMethod>,
-}
+use crate::events::{Money, OrderCancelled, OrderCreated, OrderDeclined, OrderPaid, OrderRefunded};
+use crate::new_order::NewOrder;
 
 /// A request to place an order.
 #[derive(Debug, Clone)]
 pub struct Request {
     /// The id that the order gets, unless the request turns out to be a repeat.
     pub id: Uuid,
+    /// What the client has sent. A repeated request is compared only with this.
     pub order: NewOrder,
+    /// The price that the server has set.
+    pub total: Money,
     /// The client's `Idempotency-Key`, prefixed with the caller's id if authentication is on. Only
     /// the repairer stores an order without a key.
     pub key: Option<String>,
@@ -48,10 +39,11 @@ pub struct Request {
 
 impl Request {
     /// Returns a client's request, and chooses the order's id.
-    pub fn new(order: NewOrder, key: String, context: EventContext) -> Self {
+    pub fn new(order: NewOrder, total: Money, key: String, context: EventContext) -> Self {
         Self {
             id: Uuid::now_v7(),
             order,
+            total,
             key: Some(key),
             placed_at: None,
             context,
@@ -60,16 +52,11 @@ impl Request {
 
     /// Returns the order's first event, which the caller appends with sequence 1.
     pub fn to_event(&self) -> OrderCreated {
-        let NewOrder {
-            customer_id,
-            total,
-            payment_method,
-        } = self.order.clone();
         OrderCreated {
             order_id: self.id,
-            customer_id,
-            total,
-            payment_method,
+            customer_id: self.order.customer_id,
+            total: self.total.clone(),
+            payment_method: self.order.payment_method.clone(),
             idempotency_key: self.key.clone(),
         }
     }
@@ -167,9 +154,8 @@ impl Order {
 
     /// Moves the order to the status `to`, and returns `event`.
     ///
-    /// Status and version change only here, and only together with an event. A version without an
-    /// event would leave a gap in the order's sequence, and consumers would wait for the missing
-    /// event.
+    /// Each new status gets its version and its event here. A version without an event would leave a
+    /// gap in the order's sequence, and consumers would wait for the missing event.
     fn transition<E>(&mut self, to: Status, event: E) -> E {
         self.status = to;
         self.version += 1;

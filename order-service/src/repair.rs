@@ -12,8 +12,8 @@
 //!    order 43.
 //! 3. The repairer brings order 42 back, and payment-service charges for both orders.
 //!
-//! In step 3, the repairer finds that order 43 has the key of order 42. It then has order 42
-//! cancelled, and payment-service refunds that order's payment.
+//! In step 3, the repairer finds that order 43 has the key of order 42. It then cancels
+//! order 42, and payment-service refunds that order's payment.
 
 use std::time::Duration;
 
@@ -26,7 +26,8 @@ use time::OffsetDateTime;
 use uuid::Uuid;
 
 use crate::events::{OrderCancelled, OrderCreated, OrderDeclined, OrderPaid, OrderRefunded};
-use crate::order::{CancelError, NewOrder, Request, Status};
+use crate::new_order::{NewOrder, Total};
+use crate::order::{CancelError, Request, Status};
 use crate::{handler, idempotency, store};
 
 /// Makes a lost change again from its event. For example, `OrderCreated` inserts order 42, and
@@ -64,9 +65,9 @@ impl Repairer for OrderRepairer {
         let id: Uuid = event.aggregate.key.parse()?;
         let missing = "the order is missing, and the stream no longer has its first event";
         let mut order = store::lock(tx, id).await?.ok_or(missing)?;
-        order.status = status;
+        let from = std::mem::replace(&mut order.status, status);
         order.version = event.sequence;
-        store::update(tx, &order).await?;
+        store::update(tx, &order, from).await?;
         sqlx::query!("UPDATE orders SET updated_at = $2 WHERE id = $1", id, time)
             .execute(&mut **tx)
             .await?;
@@ -96,9 +97,13 @@ impl OrderRepairer {
             id: order_id,
             order: NewOrder {
                 customer_id,
-                total,
+                total: Total {
+                    amount: total.amount,
+                    currency: total.currency.clone(),
+                },
                 payment_method,
             },
+            total,
             key: None,
             placed_at: Some(time),
             context: context.clone(),
@@ -158,10 +163,11 @@ impl Handler<OrderRepeated> for CancelRepeatedOrder {
         event: &Received<OrderRepeated>,
     ) -> Result<(), HandlerError> {
         let mut order = handler::lock(tx, event.data.order_id).await?;
+        let from = order.status;
         match order.cancel() {
             Ok(Some(cancelled)) => {
                 tx.append(order.id, order.version, &cancelled)?;
-                store::update(tx, &order).await?;
+                store::update(tx, &order, from).await?;
             }
             // The order has cost nothing, or its money is on its way back already.
             Ok(None) | Err(CancelError::Declined) => {}

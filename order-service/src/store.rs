@@ -51,8 +51,8 @@ pub(crate) async fn insert(
         &column(requests, |request| Json(&request.order)) as _,
         &column(requests, |request| request.placed_at) as _,
         &column(requests, |request| request.order.customer_id),
-        &column(requests, |request| request.order.total.amount),
-        &column(requests, |request| &request.order.total.currency) as _,
+        &column(requests, |request| request.total.amount),
+        &column(requests, |request| &request.total.currency) as _,
     )
     .fetch_all(&mut *tx)
     .await?;
@@ -65,9 +65,15 @@ pub(crate) async fn insert(
     ))
 }
 
-/// Saves an order that [`lock`] has returned, and returns its new `updated_at`. Every change of an
-/// order is written here, whether it comes from a route, a handler or the repairer.
-pub(crate) async fn update(tx: &mut PgConnection, order: &Order) -> sqlx::Result<OffsetDateTime> {
+/// Saves an order that [`lock`] has returned with the status `_from`, and returns its new `updated_at`.
+/// Every change of an order is written here, whether it comes from a route, a handler or the repairer.
+pub(crate) async fn update(
+    tx: &mut PgConnection,
+    order: &Order,
+    _from: Status,
+) -> sqlx::Result<OffsetDateTime> {
+    // Add a rule: write what follows from the transition here, such as the stock that comes back. The
+    // new status alone does not tell you that, because a refunded order may have been cancelled before.
     sqlx::query_scalar!(
         "UPDATE orders SET status = $2, version = $3, updated_at = now() WHERE id = $1 RETURNING updated_at",
         order.id,

@@ -12,9 +12,8 @@ use sqlx::{AssertSqlSafe, PgPool};
 use strum::VariantArray;
 use test_support::contracts::assert_handlers;
 // These are internals of test-support, which any release may change.
-use test_support::{
-    await_rows, catalog::Contract, eventually, rows::columns_without_a_value, things::WAIT_TIMEOUT,
-};
+use test_support::rows::{columns_without_a_value, rows_of_own_tables};
+use test_support::{await_rows, catalog::Contract, eventually, things::WAIT_TIMEOUT};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use uuid::Uuid;
@@ -23,7 +22,7 @@ use crate::commands::{cancel_order, place_orders};
 use crate::events::{Money, OrderCancelled, OrderCreated, PaymentMethod};
 use crate::handler::{self, PaymentCaptured};
 use crate::order::Status::{self, Cancelled, Declined, Paid, Pending, Refunded};
-use crate::order::{NewOrder, Order, Request};
+use crate::order::{Order, Request};
 use crate::repair::{OrderRepairer, timeout_handlers};
 use crate::{idempotency, store};
 
@@ -35,15 +34,11 @@ fn request(amount: i64) -> Request {
 }
 
 fn request_with_key(amount: i64, key: &str) -> Request {
-    let order = NewOrder {
-        customer_id: Uuid::nil(),
-        total: Money {
-            amount,
-            currency: "EUR".into(),
-        },
-        payment_method: None,
-    };
-    Request::new(order, key.to_owned(), EventContext::new("test"))
+    let body = e2e_tests::order_body(Uuid::nil(), amount, "EUR");
+    let order = serde_json::from_value(body).unwrap();
+    let currency = "EUR".to_owned();
+    let total = Money { amount, currency };
+    Request::new(order, total, key.to_owned(), EventContext::new("test"))
 }
 
 /// Places the order in a transaction of its own. Returns `None` for a repeat.
@@ -54,13 +49,10 @@ async fn place(db: &PgPool, request: &Request) -> Option<Order> {
 }
 
 async fn database() -> PgPool {
-    let db = PgPool::connect(&test_support::new_database("orders").await.unwrap())
-        .await
-        .unwrap();
-    service_kit::migrate(&db, &sqlx::migrate!("../migrations/order-service"))
-        .await
-        .unwrap();
-    db
+    let migrations = sqlx::migrate!("../migrations/order-service");
+    let migrate = async |db| Ok(service_kit::migrate(&db, &migrations).await?);
+    let url = test_support::new_migrated_database(crate::SERVICE, migrate).await;
+    PgPool::connect(&url.unwrap()).await.unwrap()
 }
 
 /// Returns the status to which a transition leads from `status`.
@@ -69,7 +61,7 @@ fn after<E>(status: Status, transition: impl Fn(&mut Order) -> Option<E>) -> Sta
         id: Uuid::nil(),
         customer_id: Uuid::nil(),
         status,
-        total: request(1).order.total,
+        total: request(1).total,
         version: 1,
         created_at: OffsetDateTime::UNIX_EPOCH,
         updated_at: OffsetDateTime::UNIX_EPOCH,
@@ -179,13 +171,14 @@ async fn a_command_that_forgets_its_event_cannot_commit() {
 
     let mut insert = outbox.begin_new(&forgotten.context).await.unwrap();
     store::insert(&mut insert, &[forgotten]).await.unwrap();
+    let insert = insert.commit().await;
     let mut cancel = outbox.begin(&placed.context).await.unwrap();
     let mut order = store::lock(&mut cancel, placed.id).await.unwrap().unwrap();
     order.cancel().unwrap();
-    store::update(&mut cancel, &order).await.unwrap();
+    store::update(&mut cancel, &order, Pending).await.unwrap();
 
-    for tx in [insert, cancel] {
-        let error = format!("{:?}", tx.commit().await.unwrap_err());
+    for result in [insert, cancel.commit().await] {
+        let error = format!("{:?}", result.unwrap_err());
         assert!(error.contains("has no event"), "{error}");
     }
     await_rows(&db, "SELECT status, version FROM orders", &["pending,1"]).await;
@@ -265,38 +258,26 @@ async fn the_repairer_knows_every_event_of_the_contract() {
     }
 }
 
-/// Returns all columns of the order as JSON, except for the two that come from the clock.
-async fn stored_row(db: &PgPool, id: Uuid) -> String {
-    let row =
-        "SELECT (to_jsonb(orders) - 'created_at' - 'updated_at')::text FROM orders WHERE id = $1";
-    sqlx::query_scalar(row)
-        .bind(id)
-        .fetch_one(db)
-        .await
-        .unwrap()
-}
-
 /// The compiler does not notice if the `INSERT` leaves out a column that is nullable or has a default,
-/// nor if the event lacks its value.
+/// if the event lacks its value, or if only a request writes some table.
 #[tokio::test]
-async fn a_request_and_the_repairer_store_the_same_row() {
+async fn a_request_and_the_repairer_store_the_same_rows() {
     /// The columns that no new order has, such as a tracking number, in alphabetical order.
     const SET_BY_A_LATER_CHANGE: &[&str] = &[];
     // Give every field a value here, and not the default of its column.
-    let order = NewOrder {
-        customer_id: Uuid::now_v7(),
-        total: Money {
-            amount: 12500,
-            currency: "USD".into(),
-        },
-        payment_method: Some(PaymentMethod("pm_card_visa".into())),
-    };
-    let complete = Request {
-        order,
-        ..request(1)
-    };
+    let mut complete = request(12500);
+    complete.order.payment_method = Some(PaymentMethod("pm_card_visa".into()));
     let id = complete.id;
     let (plain_db, restored_db) = tokio::join!(database(), database());
+    let repair_and_compare = async |event: Envelope| {
+        repair(&restored_db, &event).await.unwrap();
+        assert_eq!(
+            rows_of_own_tables(&restored_db).await,
+            rows_of_own_tables(&plain_db).await,
+            "either {} lacks a value, src/repair.rs does not pass it on, or a write is not in src/store.rs",
+            event.event_type
+        );
+    };
 
     place(&plain_db, &complete).await.unwrap();
     assert_eq!(
@@ -305,16 +286,34 @@ async fn a_request_and_the_repairer_store_the_same_row() {
         "either this test gives a column no value, or `insert` in src/store.rs does not store it. \
          If only a later change sets the column, list it in SET_BY_A_LATER_CHANGE"
     );
-    let expected = stored_row(&plain_db, id).await;
-
     let created = appended::<OrderCreated>(&plain_db, id).await.unwrap();
-    let event = envelope(id, 1, &created[0]).unwrap();
-    repair(&restored_db, &event).await.unwrap();
-    assert_eq!(
-        stored_row(&restored_db, id).await,
-        expected,
-        "either OrderCreated lacks a value, or `restore` in src/repair.rs does not pass it on"
-    );
+    repair_and_compare(envelope(id, 1, &created[0]).unwrap()).await;
+
+    let outbox = Outbox::new(plain_db.clone());
+    cancel_order(&outbox, id, Caller::new(None), &complete.context)
+        .await
+        .unwrap();
+    repair_and_compare(envelope(id, 2, &OrderCancelled { order_id: id }).unwrap()).await;
+}
+
+#[tokio::test]
+async fn a_repeat_gets_its_order_although_the_price_has_changed() {
+    let db = database().await;
+    let mut request = request(100);
+    place(&db, &request).await.unwrap();
+    request.total.amount = 120;
+    assert_eq!(replayed_order(&db, &request).await, request.id);
+}
+
+#[tokio::test]
+async fn a_key_that_an_earlier_release_has_stored_still_matches() {
+    let db = database().await;
+    let request = request(100);
+    place(&db, &request).await.unwrap();
+    let as_sent = sqlx::query("UPDATE idempotency_keys SET request = $1");
+    let as_sent = as_sent.bind(e2e_tests::order_body(Uuid::nil(), 100, "EUR"));
+    as_sent.execute(&db).await.unwrap();
+    assert_eq!(replayed_order(&db, &request).await, request.id);
 }
 
 #[tokio::test]

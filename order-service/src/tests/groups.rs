@@ -30,7 +30,7 @@ const STOCK_RULE: &str = "
     CREATE FUNCTION take_stock() RETURNS trigger LANGUAGE plpgsql AS $$
     BEGIN
         UPDATE stock SET units = units - 1 WHERE units > 0;
-        IF NOT FOUND THEN RAISE 'out of stock'; END IF;
+        IF NOT FOUND THEN RAISE 'sold out'; END IF;
         RETURN NULL;
     END $$;
     CREATE TRIGGER take_stock AFTER INSERT ON orders FOR EACH ROW EXECUTE FUNCTION take_stock()";
@@ -47,7 +47,7 @@ async fn a_burst_of_200_orders_sells_a_stock_of_50() {
 
         let errors: Vec<_> = results.into_iter().filter_map(Result::err).collect();
         for error in &errors {
-            assert!(format!("{error:?}").contains("out of stock"), "{error:?}");
+            assert!(format!("{error:?}").contains("sold out"), "{error:?}");
         }
         assert_eq!(errors.len(), 150, "{group_commit:?}");
         await_rows(&db, "SELECT units FROM stock", &["0"]).await;

@@ -47,7 +47,7 @@ impl Deployment {
         nats: &Nats,
         gateway_url: &str,
     ) -> anyhow::Result<Self> {
-        let url = bench.postgres.create_database("bench").await?;
+        let url = bench.postgres.create_database_of(name).await?;
         let common = [
             ("DATABASE_URL", &*url),
             ("NATS_URL", nats.url()),

@@ -34,7 +34,7 @@ pub async fn http(bench: &mut Bench) -> anyhow::Result<()> {
 
 /// An order-service that takes orders, and the URL of its database.
 async fn order_service(bench: &Bench, broker: &str) -> anyhow::Result<(Service, String)> {
-    let database = bench.postgres.create_database("bench").await?;
+    let database = bench.postgres.create_database_of("order-service").await?;
     let settings = [
         ("DATABASE_URL", &*database),
         ("NATS_URL", broker),

@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use serde_json::json;
 use test_support::{Service, http_client};
 use tokio::task::JoinSet;
 use uuid::Uuid;
@@ -73,8 +72,7 @@ pub async fn place_amounts(
     duration: Duration,
     amount: impl Fn() -> i64,
 ) -> anyhow::Result<Vec<Uuid>> {
-    let order =
-        || json!({"customer_id": Uuid::new_v4(), "total": {"amount": amount(), "currency": "EUR"}});
+    let order = || e2e_tests::order_body(Uuid::new_v4(), amount(), "EUR");
     let responses = place_orders_with(replicas, rate, duration, order).await;
     ensure!(
         responses.rejected.len() + responses.failed == 0,

@@ -249,7 +249,7 @@ fn shipped_sync() -> anyhow::Result<String> {
 }
 
 fn order_request() -> serde_json::Value {
-    serde_json::json!({"customer_id": Uuid::new_v4(), "total": {"amount": 12500, "currency": "EUR"}})
+    e2e_tests::order_body(Uuid::new_v4(), 12500, "EUR")
 }
 
 /// The key is random, as a client's is, so its insert can touch any page of the keys' index.

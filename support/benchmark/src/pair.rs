@@ -40,7 +40,7 @@ impl Pair {
     ) -> anyhow::Result<Self> {
         let replicas = nats.replicas().to_string();
         let mut start = async |name| {
-            let url = bench.postgres.create_database("bench").await?;
+            let url = bench.postgres.create_database_of(name).await?;
             let routed = route(&url).await?;
             let common = [
                 ("DATABASE_URL", &*routed),

@@ -116,6 +116,7 @@ async fn start_services(postgres: Postgres, nats: Nats) -> anyhow::Result<Stack>
     for service in [&orders, &relay, &payments].into_iter().chain(&others) {
         service.wait_until_ready(READY_TIMEOUT).await?;
     }
+    test_support::seed("order-service", &orders_url).await?;
     Ok(Stack {
         orders,
         relay,

@@ -106,8 +106,10 @@ fn show_client_commands(stack: &Stack) {
     print_line!("  KEY={}", Uuid::new_v4());
     print_line!("  curl -s {orders} -H 'content-type: application/json' \\");
     print_line!("  -H \"idempotency-key: $KEY\" \\");
+    let body = e2e_tests::order_body(customer, 12500, "EUR").to_string();
     print_line!(
-        r#"  -d '{{"customer_id":"'$CUSTOMER'","total":{{"amount":12500,"currency":"EUR"}}}}'"#
+        "  -d '{}'",
+        body.replace(&customer.to_string(), "'$CUSTOMER'")
     );
     print_line!("  curl -s \"{orders}?customer_id=$CUSTOMER\"");
     print_line!("  ORDER=$(curl -s \"{orders}?customer_id=$CUSTOMER\" \\");

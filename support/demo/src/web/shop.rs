@@ -7,7 +7,7 @@ use std::time::Duration;
 use e2e_tests::Service;
 use reqwest::StatusCode;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 use test_support::http_client;
 use tokio::time::sleep;
 use uuid::Uuid;
@@ -97,8 +97,7 @@ impl Shop {
             progress: Progress::UnderWay,
             key,
         });
-        let total = json!({"amount": amount, "currency": "EUR"});
-        let body = json!({"customer_id": Uuid::new_v4(), "total": total});
+        let body = e2e_tests::order_body(Uuid::new_v4(), amount, "EUR");
         tokio::spawn(async move {
             // Every attempt has the same key, so a lost response cannot cause a second order.
             let request = || {

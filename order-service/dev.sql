@@ -1,0 +1,2 @@
+-- The rows that the tests, the benchmark and `cargo dev` need, such as the products that `order_body` in
+-- e2e-tests/src/api.rs orders. This file runs after the migrations, and may run again on the same database.
