@@ -124,7 +124,6 @@ async fn two_payments_in_one_commit_pay_their_order_once() {
         inbox.retry_parked().await?;
         errors
             .is_empty()
-            .then_some(())
             .ok_or(BoxError::from("an event is parked"))
     })
     .await;
@@ -359,7 +358,7 @@ async fn cancelled_after_timeouts(db: &PgPool) -> Vec<Uuid> {
         dispatcher.run_once().await.unwrap();
         let left = sqlx::query("SELECT FROM inbox_timeouts").fetch_all(db);
         let left = left.await.unwrap().len();
-        (left == 0).then_some(()).ok_or(left)
+        (left == 0).ok_or(left)
     })
     .await;
     let cancelled = "SELECT id FROM orders JOIN outbox_events ON aggregate_id = id::text

@@ -402,13 +402,7 @@ async fn main() -> Result<()> {
     let silence = carrier.may_respond.acquire().await?;
     create(id).await?;
     pay(id).await?;
-    let is_booked = async || {
-        carrier
-            .labels()
-            .contains_key(id)
-            .then_some(())
-            .ok_or("not yet")
-    };
+    let is_booked = async || carrier.labels().contains_key(id).ok_or("not yet");
     eventually(Duration::from_secs(30), "the call has started", is_booked).await;
     cancel(id).await?;
     await_column(id, "is_cancelled").await;

@@ -82,11 +82,7 @@ impl Operator {
                 sqlx::query_scalar("SELECT to_regclass('outbox_deliveries') IS NOT NULL")
                     .fetch_one(&self.db)
                     .await?;
-            if has_outbox {
-                Ok(())
-            } else {
-                Err(OperatorError::NoOutbox)
-            }
+            has_outbox.ok_or(OperatorError::NoOutbox)
         };
         let result = with_timeout(CONNECT_TIMEOUT, check).await;
         result.map_err(|error| self.context(error))

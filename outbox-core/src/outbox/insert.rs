@@ -143,11 +143,7 @@ impl NewEvent {
 /// Without this check, each later statement would commit on its own, and `commit` would report
 /// success although the earlier changes are gone.
 pub(crate) fn ensure_open(tx: &PgConnection) -> Result<(), Error> {
-    if tx.is_in_transaction() {
-        Ok(())
-    } else {
-        Err(Error::TransactionEnded)
-    }
+    tx.is_in_transaction().ok_or(Error::TransactionEnded)
 }
 
 pub(super) async fn insert(tx: &mut PgConnection, events: &[NewEvent]) -> Result<(), Error> {

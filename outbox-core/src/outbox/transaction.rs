@@ -294,11 +294,10 @@ impl DerefMut for Transaction {
 fn ensure_aggregates_are_new(events: &[NewEvent]) -> Result<(), Error> {
     let first_events = events.iter().filter(|event| event.sequence == 1);
     let new: HashSet<&AggregateId> = first_events.map(|event| &event.aggregate).collect();
-    if events.iter().all(|event| new.contains(&event.aggregate)) {
-        Ok(())
-    } else {
-        Err(Error::NotNew)
-    }
+    events
+        .iter()
+        .all(|event| new.contains(&event.aggregate))
+        .ok_or(Error::NotNew)
 }
 
 const FIND_EVENT: &str = "SELECT payload FROM outbox_event_at($1, $2, $3) WHERE event_type = $4";

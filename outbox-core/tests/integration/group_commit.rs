@@ -271,7 +271,7 @@ async fn a_request_waits_for_a_lock_without_a_connection() {
 
     let (locked, ()) = tokio::join!(things.submit("locked"), async {
         eventually(WAIT_TIMEOUT, "it is tried again", async || {
-            (things.runs() >= 4).then_some(()).ok_or(things.runs())
+            (things.runs() >= 4).ok_or(things.runs())
         })
         .await;
         things.submit("free").await.unwrap();

@@ -136,7 +136,7 @@ async fn a_claim_that_times_out_makes_the_next_one_smaller() {
     eventually(WAIT_TIMEOUT, "all events are published", async || {
         let result = relay.run_once().await;
         let left = outbox.count("published_at IS NULL").await;
-        (left == 0).then_some(()).ok_or((left, result))
+        (left == 0).ok_or((left, result))
     })
     .await;
 }

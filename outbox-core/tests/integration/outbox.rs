@@ -340,9 +340,7 @@ async fn begin_does_not_fail_on_a_closed_connection_that_is_on_its_way_back_to_t
     proxy.delay(Duration::from_millis(500));
     drop(connection);
     eventually(WAIT_TIMEOUT, "the server answers the ping", async || {
-        (last_request().await != before_ping)
-            .then_some(())
-            .ok_or(())
+        (last_request().await != before_ping).ok_or(())
     })
     .await;
     proxy.delay(Duration::ZERO);

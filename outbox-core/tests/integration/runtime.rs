@@ -154,7 +154,7 @@ async fn the_runtime_replaces_its_connections_that_get_no_response() {
     fixture.append(Uuid::now_v7(), 1).await;
     eventually(3 * WAIT_TIMEOUT, "the event is published", async || {
         let published = fixture.count("published_at IS NOT NULL").await;
-        (published == 1).then_some(()).ok_or(published)
+        (published == 1).ok_or(published)
     })
     .await;
     running.stop().await;

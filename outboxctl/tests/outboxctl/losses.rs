@@ -127,9 +127,7 @@ impl Fixture {
             let is_idle =
                 durable.num_waiting > 0 && durable.num_pending == 0 && durable.num_ack_pending == 0;
             let failures = health.reasons();
-            (is_idle && failures.is_empty())
-                .then_some(())
-                .ok_or(format!("{failures:?} {durable:?}"))
+            (is_idle && failures.is_empty()).ok_or(format!("{failures:?} {durable:?}"))
         })
         .await;
         stop.cancel();
@@ -163,7 +161,7 @@ impl Fixture {
         self.outbox.jetstream.update_stream(config).await.unwrap();
         eventually(WAIT_TIMEOUT, "the messages expire", async || {
             let messages = self.stream.get_info().await.unwrap().state.messages;
-            (messages == 0).then_some(()).ok_or(messages)
+            (messages == 0).ok_or(messages)
         })
         .await;
     }

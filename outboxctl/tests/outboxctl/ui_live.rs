@@ -37,7 +37,7 @@ async fn a_new_event_changes_neither_a_selected_id_nor_a_link_under_the_pointer(
             async || {
                 assert_eq!(browser.run_script(first_link).await, link);
                 let has_arrived = browser.run_script(&has_arrived).await == true;
-                has_arrived.then_some(()).ok_or("not yet")
+                has_arrived.ok_or("not yet")
             },
         )
         .await;

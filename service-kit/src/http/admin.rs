@@ -234,7 +234,7 @@ mod tests {
         let _busy = admin.db.acquire().await.unwrap();
         eventually(WAIT_TIMEOUT, "the instance is ready", async || {
             let reasons = reasons(&admin).await;
-            reasons.is_empty().then_some(()).ok_or(reasons)
+            reasons.is_empty().ok_or(reasons)
         })
         .await;
     }

@@ -173,7 +173,7 @@ mod tests {
             }
         };
         let is_noticed = eventually(WAIT_TIMEOUT, "requests fail", async || {
-            health.is_failing(REQUESTS).then_some(()).ok_or(())
+            health.is_failing(REQUESTS).ok_or(())
         });
         tokio::select! {
             () = probe_loop(probe, pools, health.clone()) => panic!("the loop has ended"),
@@ -196,7 +196,7 @@ mod tests {
         eventually(WAIT_TIMEOUT, "the failure has ended", async || {
             assert!(!probe_once(&|| async { Ok(()) }, &pools, &health).await);
             let is_failing = health.is_failing(REQUESTS) || health.is_failing(CONNECTIONS);
-            (!is_failing).then_some(()).ok_or(())
+            (!is_failing).ok_or(())
         })
         .await;
     }
@@ -213,7 +213,7 @@ mod tests {
                 drop(try_join_all((0..4).map(|_| pools.shared.acquire())).await);
             }
             let idle = pools.shared.num_idle();
-            (idle >= 4).then_some(()).ok_or(idle)
+            (idle >= 4).ok_or(idle)
         })
         .await;
         let terminate = "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity

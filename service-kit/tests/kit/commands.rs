@@ -36,11 +36,7 @@ async fn migrations_may_be_left_to_another_role() {
                 .text()
                 .await
                 .unwrap();
-            if ready.contains("has not run") && ready.contains("start") {
-                Ok(())
-            } else {
-                Err(ready)
-            }
+            (ready.contains("has not run") && ready.contains("start")).ok_or(ready)
         },
     )
     .await;
@@ -63,7 +59,7 @@ async fn the_health_command_says_whether_its_service_is_ready() {
     // One check fails if the database takes two seconds to respond.
     eventually(WAIT_TIMEOUT, "the command succeeds", async || {
         let output = health().await;
-        output.status.success().then_some(()).ok_or(output)
+        output.status.success().ok_or(output)
     })
     .await;
     service.kill().await.unwrap();

@@ -20,10 +20,7 @@ pub async fn await_ready_gauge(service: &Service, value: u8) {
         let scrape = http_client().get(service.admin_url("/metrics"));
         let page = try_send(scrape.timeout(Duration::from_secs(1))).await;
         let page = page.map_err(|error| error.to_string())?.body;
-        page.lines()
-            .any(|line| line == expected)
-            .then_some(())
-            .ok_or(page)
+        page.lines().any(|line| line == expected).ok_or(page)
     })
     .await;
 }

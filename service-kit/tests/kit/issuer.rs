@@ -33,7 +33,7 @@ async fn a_service_is_unready_until_it_has_keys_and_its_other_tasks_run_meanwhil
         issuer.list(keys);
         eventually(WAIT_TIMEOUT, cause, async || {
             let status = send(get("/health/status")).await.body;
-            status.contains(cause).then_some(()).ok_or(status)
+            status.contains(cause).ok_or(status)
         })
         .await;
         let ready = send(get("/health/ready")).await;
@@ -71,7 +71,7 @@ async fn a_later_outage_of_the_issuer_leaves_the_service_ready() {
     // A slow database can fail one check, but the issuer stays down, and so would fail them all.
     eventually(WAIT_TIMEOUT, "the service is ready", async || {
         let ready = send(http_client().get(service.admin_url("/health/ready"))).await;
-        (ready.status == 200).then_some(()).ok_or(ready)
+        (ready.status == 200).ok_or(ready)
     })
     .await;
     assert_eq!(put_status(&service, &issuer.token(None, 0)).await, 201);

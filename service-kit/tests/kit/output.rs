@@ -81,11 +81,10 @@ impl LoggingService {
                 .send()
                 .await
                 .map_err(|error| error.to_string())?;
-            if response.status().is_success() {
-                Ok(())
-            } else {
-                Err(response.status().to_string())
-            }
+            response
+                .status()
+                .is_success()
+                .ok_or(response.status().to_string())
         })
         .await;
         service

@@ -196,7 +196,7 @@ async fn reads_that_wait_without_the_database_keep_no_other_read_waiting() {
         .collect();
     eventually(WAIT_TIMEOUT, "all requests reach the route", async || {
         let arrived = service.log().matches("asking the bank").count();
-        (arrived == 20).then_some(()).ok_or(arrived)
+        (arrived == 20).ok_or(arrived)
     })
     .await;
 

@@ -71,9 +71,7 @@ async fn a_hook_of_the_application_that_an_unread_log_blocks_stops_no_other_requ
 
     eventually(WAIT_TIMEOUT, "all panics are reported", async || {
         let reported = send(http.get(&url)).await.body;
-        (reported == PANICS.to_string())
-            .then_some(())
-            .ok_or(reported)
+        (reported == PANICS.to_string()).ok_or(reported)
     })
     .await;
 }

@@ -166,7 +166,6 @@ async fn an_empty_variable_counts_as_unset() {
         service
             .log()
             .contains("OIDC_ISSUER is not set")
-            .then_some(())
             .ok_or(service.log_tail())
     })
     .await;

@@ -23,11 +23,7 @@ async fn await_unhealthy_reason(service: &Service, line: &str) {
                 .map_err(|error| error.to_string())?;
             let status = health.status().as_u16();
             let text = health.text().await.map_err(|error| error.to_string())?;
-            if status == 503 && text.contains(line) {
-                Ok(())
-            } else {
-                Err(text)
-            }
+            (status == 503 && text.contains(line)).ok_or(text)
         },
     )
     .await;
@@ -38,11 +34,7 @@ async fn await_unhealthy_reason(service: &Service, line: &str) {
             .send()
             .await
             .map_err(|error| error.to_string())?;
-        if response.status() == 201 {
-            Ok(())
-        } else {
-            Err(response.status().to_string())
-        }
+        (response.status() == 201).ok_or(response.status().to_string())
     })
     .await;
 }
@@ -264,7 +256,7 @@ async fn a_deploy_raises_the_streams_age_where_it_may_and_shows_each_other_diffe
                 .get(service.admin_url("/health/status"))
                 .send();
             let status = status.await.unwrap().text().await.unwrap();
-            status.contains(&cure).then_some(()).ok_or(status)
+            status.contains(&cure).ok_or(status)
         })
         .await;
         let log = stop_and_read_log(&service).await;
@@ -318,11 +310,7 @@ async fn the_services_own_durable_is_brought_up_to_date() {
                 config.filter_subject,
                 config.headers_only,
             );
-            if found == (45, -1, "samples.*".to_owned(), false) {
-                Ok(())
-            } else {
-                Err(found)
-            }
+            (found == (45, -1, "samples.*".to_owned(), false)).ok_or(found)
         },
     )
     .await;

@@ -541,11 +541,7 @@ async fn shows_row(browser: &Browser, row: &str, expected: &str) {
     );
     eventually(WAIT_TIMEOUT, expected, async || {
         let shown = browser.run_script(&script).await;
-        if shown == expected {
-            Ok(())
-        } else {
-            Err(shown)
-        }
+        (shown == expected).ok_or(shown)
     })
     .await;
 }

@@ -125,11 +125,7 @@ impl Browser {
             &format!("the page shows {text:?}"),
             async || {
                 let shown = self.text().await;
-                if shown.contains(text) {
-                    Ok(())
-                } else {
-                    Err(shown)
-                }
+                shown.contains(text).ok_or(shown)
             },
         )
         .await;

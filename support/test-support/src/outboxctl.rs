@@ -145,11 +145,7 @@ impl Ctl {
             async || {
                 let output = self.run(&["erase", kind, &key.to_string(), "--yes"]).await;
                 assert_eq!(output.code, 1, "{output:?}");
-                if output.err.contains(reason) {
-                    Ok(())
-                } else {
-                    Err(output)
-                }
+                output.err.contains(reason).ok_or(output)
             },
         )
         .await;

@@ -117,7 +117,7 @@ impl TestOutbox {
         };
         let broker = broker(nats, "things").await;
         eventually(WAIT_TIMEOUT, "the broker is connected", async || {
-            broker.is_connected().then_some(()).ok_or(())
+            broker.is_connected().ok_or(())
         })
         .await;
         let jetstream = nats.jetstream().await.expect("the broker responds");

@@ -172,9 +172,7 @@ async fn an_order_that_expired_unconsumed_is_an_incident_that_one_command_repair
         .await
         .unwrap();
     eventually(WAIT_TIMEOUT, "the message expires", async || {
-        (stream.info().await.unwrap().state.messages == 0)
-            .then_some(())
-            .ok_or(())
+        (stream.info().await.unwrap().state.messages == 0).ok_or(())
     })
     .await;
 

@@ -168,11 +168,7 @@ impl Drill {
         for ctl in self.operators() {
             eventually(WAIT_TIMEOUT, "status finds no problem", async || {
                 let status = ctl.run(&["status"]).await;
-                if status.code == 0 {
-                    Ok(())
-                } else {
-                    Err(status)
-                }
+                (status.code == 0).ok_or(status)
             })
             .await;
         }
@@ -213,11 +209,7 @@ async fn incidents(db: &PgPool) -> (BTreeSet<String>, bool) {
 async fn await_incident(db: &PgPool, kind: &str) {
     eventually(WAIT_TIMEOUT, &format!("{kind} is recorded"), async || {
         let (kinds, _) = incidents(db).await;
-        if kinds.contains(kind) {
-            Ok(())
-        } else {
-            Err(kinds)
-        }
+        kinds.contains(kind).ok_or(kinds)
     })
     .await;
 }
@@ -226,11 +218,7 @@ async fn await_incident(db: &PgPool, kind: &str) {
 async fn await_reported(ctl: &Ctl, kind: &str) {
     eventually(WAIT_TIMEOUT, &format!("status names {kind}"), async || {
         let status = ctl.run(&["status", "--json"]).await;
-        if status.code == 1 && status.out.contains(kind) {
-            Ok(())
-        } else {
-            Err(status)
-        }
+        (status.code == 1 && status.out.contains(kind)).ok_or(status)
     })
     .await;
 }

@@ -54,7 +54,7 @@ async fn try_cancel(drill: &Drill, order: Uuid) -> bool {
 
 async fn cancel_with_retries(drill: &Drill, order: Uuid) {
     eventually(4 * WAIT_TIMEOUT, "the order is cancelled", async || {
-        try_cancel(drill, order).await.then_some(()).ok_or(503)
+        try_cancel(drill, order).await.ok_or(503)
     })
     .await;
 }

@@ -49,7 +49,7 @@ async fn await_refusal(service: &Service) {
             && ready.body.contains("use another database")
             && service.log().contains("use another database")
             && metrics.body.contains("\noutbox_second_database 1");
-        is_refused.then_some(()).ok_or(ready.body)
+        is_refused.ok_or(ready.body)
     })
     .await;
 }
@@ -76,7 +76,7 @@ async fn a_backup_on_a_new_server_takes_no_write_until_the_old_instances_have_st
     drill.pair.orders[0].terminate(WAIT_TIMEOUT).await.unwrap();
     eventually(WAIT_TIMEOUT, "the order is cancelled", async || {
         let response = cancel().await;
-        (response.status == 200).then_some(()).ok_or(response)
+        (response.status == 200).ok_or(response)
     })
     .await;
     replace_order_service(&mut drill.pair, new, backup_url).await;

@@ -176,11 +176,7 @@ async fn await_all_acked(jetstream: &jetstream::Context) {
                     .clone();
                 let is_done =
                     info.delivered.consumer_sequence >= messages && info.num_ack_pending == 0;
-                if is_done {
-                    Ok(())
-                } else {
-                    Err(format!("{info:?}"))
-                }
+                is_done.ok_or(format!("{info:?}"))
             },
         )
         .await;

@@ -141,11 +141,7 @@ async fn sessions_that_are_repeatedly_terminated_lose_and_duplicate_nothing() {
                     // The sessions end at random moments.
                     tokio::time::sleep(Duration::from_millis(fastrand::u64(..100))).await;
                     rounds += 1;
-                    if rounds >= 40 && clients.rejections.load(Ordering::Relaxed) > 0 {
-                        Ok(())
-                    } else {
-                        Err(rounds)
-                    }
+                    (rounds >= 40 && clients.rejections.load(Ordering::Relaxed) > 0).ok_or(rounds)
                 },
             )
             .await;
@@ -353,11 +349,8 @@ async fn a_commit_of_unknown_outcome_is_found_or_repeated() {
                         .map(|it| it.commits.load(Ordering::SeqCst));
                     let retries = [&clients.rejections, &clients.replayed]
                         .map(|count| count.load(Ordering::Relaxed));
-                    if commits.iter().all(|count| *count >= 10) && !retries.contains(&0) {
-                        Ok(())
-                    } else {
-                        Err((commits, retries))
-                    }
+                    (commits.iter().all(|count| *count >= 10) && !retries.contains(&0))
+                        .ok_or((commits, retries))
                 },
             )
             .await;

@@ -28,11 +28,7 @@ async fn await_unhealthy_reason(service: &Service, text: &str) {
             let health = try_send(http_client().get(service.admin_url("/health/status")))
                 .await
                 .map_err(|error| error.to_string())?;
-            if health.status == 503 && health.body.contains(text) {
-                Ok(())
-            } else {
-                Err(health.body)
-            }
+            (health.status == 503 && health.body.contains(text)).ok_or(health.body)
         },
     )
     .await;

@@ -161,11 +161,9 @@ async fn a_relay_frozen_beyond_its_lease_changes_nothing_when_it_wakes() {
         let metrics = send(http_client().get(frozen.admin_url("/metrics")))
             .await
             .body;
-        if metrics.contains("outbox_lost_leases_total 20\n") {
-            Ok(())
-        } else {
-            Err(frozen.log_tail())
-        }
+        metrics
+            .contains("outbox_lost_leases_total 20\n")
+            .ok_or_else(|| frozen.log_tail())
     })
     .await;
     assert_eq!(outbox.rows().await, published);
@@ -290,11 +288,7 @@ async fn assert_exits_on_panic(task: &str, point: &str) {
                     .as_str()
                     .unwrap_or_default()
                     .to_owned();
-                if health.status == 503 && reason.contains("panic") {
-                    Ok(())
-                } else {
-                    Err(health)
-                }
+                (health.status == 503 && reason.contains("panic")).ok_or(health)
             },
         )
         .await;

@@ -167,11 +167,7 @@ async fn status_names_a_missing_event_and_the_command_that_repairs_it() {
     let ctl = payments_ctl(&pair);
     eventually(WAIT_TIMEOUT, &problem, async || {
         let status = ctl.run(&["status", "--json"]).await;
-        if status.code == 1 && status.out.contains(&problem) {
-            Ok(())
-        } else {
-            Err(status)
-        }
+        (status.code == 1 && status.out.contains(&problem)).ok_or(status)
     })
     .await;
 

@@ -80,7 +80,7 @@ async fn assert_only_these_wait(
 async fn await_ready(service: &Service) {
     eventually(OTHERS_TIMEOUT, "the instance is ready", async || {
         let response = send(http_client().get(service.admin_url("/health/ready"))).await;
-        (response.status == 200).then_some(()).ok_or(response)
+        (response.status == 200).ok_or(response)
     })
     .await;
 }

@@ -700,11 +700,7 @@ async fn a_write_completes_after_its_client_disconnects() {
         "the order is cancelled all the same",
         async || {
             let order = get(&orders, &format!("/orders/{id}")).await;
-            if order["status"] == "cancelled" {
-                Ok(())
-            } else {
-                Err(order)
-            }
+            (order["status"] == "cancelled").ok_or(order)
         },
     )
     .await;

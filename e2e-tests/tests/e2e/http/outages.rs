@@ -335,11 +335,9 @@ async fn clients_that_give_up_on_a_locked_table_fail_readiness() {
     lock.rollback().await.unwrap();
     eventually(WAIT_TIMEOUT, "requests succeed again", async || {
         let ready = get(service.admin_url("/health/status")).await;
-        if ready.json()["reasons"]["requests"].is_null() {
-            Ok(())
-        } else {
-            Err(ready.body)
-        }
+        ready.json()["reasons"]["requests"]
+            .is_null()
+            .ok_or(ready.body)
     })
     .await;
 }

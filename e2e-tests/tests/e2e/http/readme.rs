@@ -71,11 +71,7 @@ async fn the_readme_walk_through_works_as_written() {
                 .output()
                 .expect("there is a shell");
             let shown = without_ids_and_times(&String::from_utf8_lossy(&output.stdout));
-            if shown == without_ids_and_times(&expected) {
-                Ok(())
-            } else {
-                Err(shown)
-            }
+            (shown == without_ids_and_times(&expected)).ok_or(shown)
         };
         // What a read shows may take a moment; a write is done once.
         if command.contains(" -d ") || command.contains(" -X ") {

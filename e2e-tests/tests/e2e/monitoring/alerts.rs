@@ -168,11 +168,7 @@ impl Fixture {
                     .firing()
                     .await
                     .map_err(|error| error.to_string())?;
-                if firing.contains(&expected) {
-                    Ok(())
-                } else {
-                    Err(format!("{firing:?}"))
-                }
+                firing.contains(&expected).ok_or(format!("{firing:?}"))
             },
         )
         .await;
@@ -217,11 +213,7 @@ impl Fixture {
                     .query(query)
                     .await
                     .map_err(|error| error.to_string())?;
-                if found.len() == 1 && found[0]["value"][1] == expected {
-                    Ok(())
-                } else {
-                    Err(format!("{found:?}"))
-                }
+                (found.len() == 1 && found[0]["value"][1] == expected).ok_or(format!("{found:?}"))
             })
             .await;
         }

@@ -227,11 +227,9 @@ async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
                 .into_iter()
                 .filter(|series| !seen.contains(*series));
             let remaining: Vec<&str> = missing_metrics.chain(missing_series).collect();
-            if remaining.is_empty() {
-                Ok(())
-            } else {
-                Err(format!("{remaining:?} of {seen:#?}"))
-            }
+            remaining
+                .is_empty()
+                .ok_or(format!("{remaining:?} of {seen:#?}"))
         },
     )
     .await;
@@ -286,7 +284,7 @@ async fn every_counter_whose_increase_a_rule_reads_starts_at_zero() {
         let at_zero = Vec::from_iter(at_zero.map(|series| series.text));
         let mut missing = selectors.clone();
         missing.retain(|selector| !has_series(&at_zero, selector));
-        missing.is_empty().then_some(()).ok_or(missing)
+        missing.is_empty().ok_or(missing)
     })
     .await;
 }

@@ -21,11 +21,7 @@ async fn erase(ctl: &Ctl, order: Uuid) -> Value {
         "the checkpoints pass its events",
         async || {
             let output = ctl.run(&command).await;
-            if output.code == 0 {
-                Ok(())
-            } else {
-                Err(output)
-            }
+            (output.code == 0).ok_or(output)
         },
     )
     .await;

@@ -79,9 +79,7 @@ async fn a_retried_dead_letter_takes_effect_and_its_successors_after_it() {
 
     eventually(WAIT_TIMEOUT, "the log names the command", async || {
         let log = pair.payments[0].log();
-        log.contains("outboxctl dead-letters retry")
-            .then_some(())
-            .ok_or(log)
+        log.contains("outboxctl dead-letters retry").ok_or(log)
     })
     .await;
 

@@ -109,11 +109,7 @@ async fn any_message_can_be_listed_shown_resolved_and_audited() {
             .as_array()
             .unwrap()
             .len();
-        if remaining == 0 {
-            Ok(())
-        } else {
-            Err(remaining)
-        }
+        (remaining == 0).ok_or(remaining)
     })
     .await;
 

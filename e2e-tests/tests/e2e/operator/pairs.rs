@@ -33,11 +33,7 @@ impl Action {
         // `erase` refuses until the checkpoints have passed the order's events.
         eventually(WAIT_TIMEOUT, &format!("{self:?} succeeds"), async || {
             let output = ctl.run(&[&command[..], &["--yes"]].concat()).await;
-            if output.code == 0 {
-                Ok(())
-            } else {
-                Err(output)
-            }
+            (output.code == 0).ok_or(output)
         })
         .await;
     }

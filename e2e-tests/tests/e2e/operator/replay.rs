@@ -66,11 +66,7 @@ async fn a_replay_inside_the_duplicate_window_has_no_second_effect() {
             let stream = jetstream.get_stream("ORDERS").await.unwrap();
             let consumer = stream.consumer_info("payment-service").await.unwrap();
             let acknowledged = consumer.ack_floor.stream_sequence;
-            if acknowledged == 9 {
-                Ok(())
-            } else {
-                Err(acknowledged)
-            }
+            (acknowledged == 9).ok_or(acknowledged)
         },
     )
     .await;

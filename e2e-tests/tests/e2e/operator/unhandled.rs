@@ -20,7 +20,6 @@ async fn await_log_line(service: &Service, parts: &[&str]) {
                 .log()
                 .lines()
                 .any(has_all)
-                .then_some(())
                 .ok_or_else(|| service.log_tail())
         },
     )
@@ -32,11 +31,7 @@ async fn await_metric(service: &Service, line: &str) {
         let metrics = send(http_client().get(service.admin_url("/metrics")))
             .await
             .body;
-        metrics
-            .lines()
-            .any(|found| found == line)
-            .then_some(())
-            .ok_or(metrics)
+        metrics.lines().any(|found| found == line).ok_or(metrics)
     })
     .await;
 }
@@ -90,9 +85,7 @@ async fn the_log_the_gauge_the_status_and_the_ui_name_a_waiting_type_until_it_is
     let ui = UiServer::start(&ctl, &[]).await;
     eventually(WAIT_TIMEOUT, "the web UI names the type", async || {
         let page = ui.get("/").await;
-        page.contains("handles OrderGiftWrapped")
-            .then_some(())
-            .ok_or(page)
+        page.contains("handles OrderGiftWrapped").ok_or(page)
     })
     .await;
 

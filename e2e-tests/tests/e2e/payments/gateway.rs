@@ -267,11 +267,7 @@ async fn a_charge_in_doubt_is_retried_indefinitely_and_delays_no_other() {
                 .map(|key| gateway.calls_of(key).len())
                 .min()
                 .unwrap_or_default();
-            if fewest > 2 * MAX_ATTEMPTS {
-                Ok(())
-            } else {
-                Err(fewest)
-            }
+            (fewest > 2 * MAX_ATTEMPTS).ok_or(fewest)
         },
     )
     .await;

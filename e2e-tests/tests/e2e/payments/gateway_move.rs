@@ -60,7 +60,7 @@ async fn await_readiness(service: &Service, status: u16, text: &str) {
         let ready = try_send(http_client().get(service.admin_url("/health/ready"))).await;
         let ready = ready.map_err(|error| error.to_string())?;
         let fits = ready.status == status && ready.body.contains(text);
-        fits.then_some(()).ok_or(ready.body)
+        fits.ok_or(ready.body)
     })
     .await;
 }
@@ -89,7 +89,7 @@ async fn place_in_doubt(pair: &Pair, gateway: &MockGateway) -> Uuid {
     let order = pair.place(LOST_RESPONSE, "EUR").await.id;
     eventually(WAIT_TIMEOUT, "the gateway has the money", async || {
         let statuses = gateway.statuses_of(order);
-        (statuses == ["captured"]).then_some(()).ok_or(statuses)
+        (statuses == ["captured"]).ok_or(statuses)
     })
     .await;
     order

@@ -288,7 +288,7 @@ async fn a_failed_look_up_declines_an_old_dead_letter_unless_the_deadline_is_rai
 async fn await_charge(gateway: &MockGateway, order: Uuid, status: &str) {
     eventually(WAIT_TIMEOUT, status, async || {
         let statuses = gateway.statuses_of(order);
-        (statuses == [status]).then_some(()).ok_or(statuses)
+        (statuses == [status]).ok_or(statuses)
     })
     .await;
 }
@@ -590,7 +590,7 @@ async fn a_release_that_cannot_store_a_payment_is_never_ready() {
         let ready = try_send(http_client().get(service.admin_url("/health/ready"))).await;
         let ready = ready.map_err(|error| error.to_string())?;
         assert_eq!(ready.status, 503, "{ready:?}");
-        ready.body.contains("shop").then_some(()).ok_or(ready.body)
+        ready.body.contains("shop").ok_or(ready.body)
     })
     .await;
 

@@ -34,11 +34,7 @@ async fn await_payment(pair: &Pair, order: Uuid, status_and_reason: &str) {
                 .flatten()
                 .collect::<Vec<_>>()
                 .join(": ");
-            if found == status_and_reason {
-                Ok(())
-            } else {
-                Err(found)
-            }
+            (found == status_and_reason).ok_or(found)
         },
     )
     .await;
@@ -50,11 +46,7 @@ async fn await_statuses(gateway: &MockGateway, order: Uuid, expected: &[&str]) {
         &format!("the gateway has {expected:?}"),
         async || {
             let statuses = gateway.statuses_of(order);
-            if statuses == expected {
-                Ok(())
-            } else {
-                Err(statuses)
-            }
+            (statuses == expected).ok_or(statuses)
         },
     )
     .await;

@@ -80,15 +80,13 @@ async fn refused_webhooks_cause_one_warning_and_leave_the_service_healthy() {
             !health.body.to_lowercase().contains("webhook"),
             "{health:?}"
         );
-        (health.status == 200).then_some(()).ok_or(health)
+        (health.status == 200).ok_or(health)
     })
     .await;
     // A process that ends does not wait long for a slow disk, so it could lose the warning.
     eventually(WAIT_TIMEOUT, "the warning is logged", async || {
         let log = service.log();
-        log.contains("GATEWAY_WEBHOOK_SECRET")
-            .then_some(())
-            .ok_or(log)
+        log.contains("GATEWAY_WEBHOOK_SECRET").ok_or(log)
     })
     .await;
     // The log is complete only when the process has ended.

@@ -83,7 +83,6 @@ async fn at_a_connection_limit_the_instances_are_slower_and_keep_working() {
             pair.orders
                 .iter()
                 .any(|service| service.log().contains("too many connections"))
-                .then_some(())
                 .ok_or(())
         })
         .await;
@@ -202,7 +201,6 @@ async fn the_pair_works_through_a_pooler_and_leaves_nothing_in_its_sessions() {
             relay
                 .log()
                 .contains("LISTEN needs a direct connection")
-                .then_some(())
                 .ok_or(relay.log_tail())
         })
         .await;

@@ -164,11 +164,10 @@ async fn a_rolling_update_behind_a_load_balancer_fails_no_request() {
                 WAIT_TIMEOUT,
                 "the load balancer sees the new instance",
                 async || {
-                    if is_ready.iter().all(|ready| ready.load(Ordering::Relaxed)) {
-                        Ok(())
-                    } else {
-                        Err(())
-                    }
+                    is_ready
+                        .iter()
+                        .all(|ready| ready.load(Ordering::Relaxed))
+                        .ok_or(())
                 },
             )
             .await;
@@ -310,11 +309,10 @@ async fn the_stream_of_the_other_service_is_waited_for() {
         WAIT_TIMEOUT,
         "the log names the missing stream",
         async || {
-            if payments.log().contains("stream ORDERS does not exist") {
-                Ok(())
-            } else {
-                Err(payments.log_tail())
-            }
+            payments
+                .log()
+                .contains("stream ORDERS does not exist")
+                .ok_or_else(|| payments.log_tail())
         },
     )
     .await;
@@ -327,11 +325,7 @@ async fn the_stream_of_the_other_service_is_waited_for() {
             .order(order.id)
             .await
             .map_err(|error| error.to_string())?;
-        if order.status == "paid" {
-            Ok(())
-        } else {
-            Err(order.status)
-        }
+        (order.status == "paid").ok_or(order.status)
     })
     .await;
 }

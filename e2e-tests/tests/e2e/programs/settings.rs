@@ -268,7 +268,7 @@ async fn a_durable_consumer_that_is_changed_under_the_pair_costs_no_event() {
     let order = pair.place(100, "EUR").await.id;
     pair.await_status(order, "paid").await;
     test_support::eventually(WAIT_TIMEOUT, "the service changes it back", async || {
-        (!sends_headers_only().await).then_some(()).ok_or(())
+        (!sends_headers_only().await).ok_or(())
     })
     .await;
 }

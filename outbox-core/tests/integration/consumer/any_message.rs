@@ -27,11 +27,7 @@ async fn await_all_acked(outbox: &TestOutbox) {
             .await;
         let mut durable: PullConsumer = durable.map_err(|error| error.to_string())?;
         let info = durable.info().await.map_err(|error| error.to_string())?;
-        if info.num_pending == 0 && info.num_ack_pending == 0 {
-            Ok(())
-        } else {
-            Err(format!("{info:?}"))
-        }
+        (info.num_pending == 0 && info.num_ack_pending == 0).ok_or(format!("{info:?}"))
     })
     .await;
 }
@@ -73,11 +69,7 @@ async fn a_message_the_client_cannot_read_is_a_dead_letter() {
         "four are dead letters, and the last took effect",
         async || {
             let found = (inbox.dead_letters().await.len(), inbox.effects(id).await);
-            if found == (4, vec![1]) {
-                Ok(())
-            } else {
-                Err(found)
-            }
+            (found == (4, vec![1])).ok_or(found)
         },
     )
     .await;
@@ -116,11 +108,7 @@ fn any_message_is_acknowledged_and_delays_no_other() {
                     "SELECT count(*) FROM effects WHERE aggregate_id = ANY ($1)",
                 );
                 let count: i64 = query.bind(&others).fetch_one(&inbox.db).await.unwrap();
-                if count == others.len() as i64 {
-                    Ok(())
-                } else {
-                    Err(count)
-                }
+                (count == others.len() as i64).ok_or(count)
             })
             .await;
             await_all_acked(&outbox).await;

@@ -163,11 +163,7 @@ async fn a_consumer_replays_events_that_a_restore_lost(transactions: Transaction
                 let effects = inbox.effects(id).await;
                 let open = "SELECT count(*) FROM data_loss_incidents WHERE resolved_at IS NULL";
                 let open: i64 = sqlx::query_scalar(open).fetch_one(&inbox.db).await.unwrap();
-                if effects == [1, 2, 3, 4, 5] && open == 0 {
-                    Ok(())
-                } else {
-                    Err((effects, open))
-                }
+                (effects == [1, 2, 3, 4, 5] && open == 0).ok_or((effects, open))
             },
         )
         .await;

@@ -402,11 +402,7 @@ async fn calls_that_never_return_time_out_and_are_retried() {
         inbox.handler.released.notify_one();
         consumer.deliver_parked().await.unwrap();
         let effects = [inbox.effects(one).await, inbox.effects(two).await];
-        if effects == [[1], [1]] {
-            Ok(())
-        } else {
-            Err(effects)
-        }
+        (effects == [[1], [1]]).ok_or(effects)
     })
     .await;
 }

@@ -128,11 +128,7 @@ async fn a_lookup_does_not_fail_on_connections_that_the_database_has_closed() {
         .connect_lazy_with(options);
     drop(try_join_all((0..5).map(|_| db.acquire())).await.unwrap());
     eventually(WAIT_TIMEOUT, "the connections are idle", async || {
-        if db.num_idle() == 5 {
-            Ok(())
-        } else {
-            Err(db.num_idle())
-        }
+        (db.num_idle() == 5).ok_or(db.num_idle())
     })
     .await;
     let close = "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity

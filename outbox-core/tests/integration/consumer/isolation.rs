@@ -128,11 +128,7 @@ async fn more_poison_than_a_batch_holds_does_not_stop_the_good_ones() {
         let effects = join_all(good.iter().map(|id| inbox.effects(*id)))
             .await
             .concat();
-        if effects == [1, 2].repeat(20) {
-            Ok(())
-        } else {
-            Err(effects)
-        }
+        (effects == [1, 2].repeat(20)).ok_or(effects)
     })
     .await;
     // Aggregates have no order, so some poison events may come after the good ones.
@@ -387,11 +383,7 @@ async fn the_backlog_of_a_stuck_aggregate_does_not_fill_the_prefetch_window() {
     inbox.handler.released.notify_one();
     eventually(WAIT_TIMEOUT, "the backlog follows in order", async || {
         let effects = inbox.effects(stuck).await;
-        if effects.iter().copied().eq(1..=30) {
-            Ok(())
-        } else {
-            Err(effects)
-        }
+        effects.iter().copied().eq(1..=30).ok_or(effects)
     })
     .await;
     running.stop().await;
@@ -424,9 +416,7 @@ async fn retries_that_hang_leave_room_for_new_events() {
     let consumer = inbox.consumer();
     let new_event = async {
         eventually(WAIT_TIMEOUT, "a retry hangs", async || {
-            (inbox.handler.calls.load(Ordering::SeqCst) > 3)
-                .then_some(())
-                .ok_or(())
+            (inbox.handler.calls.load(Ordering::SeqCst) > 3).ok_or(())
         })
         .await;
         tokio::time::timeout(

@@ -106,11 +106,7 @@ async fn consume_with_three_instances(transactions: Transactions, shuffled_and_d
         .unwrap();
     eventually(WAIT_TIMEOUT, "all is acknowledged", async || {
         let info = durable.info().await.unwrap();
-        if info.num_pending + info.num_ack_pending as u64 == 0 {
-            Ok(())
-        } else {
-            Err(info.num_ack_pending)
-        }
+        (info.num_pending + info.num_ack_pending as u64 == 0).ok_or(info.num_ack_pending)
     })
     .await;
     join_all(instances.into_iter().map(Running::stop)).await;
@@ -148,13 +144,7 @@ async fn an_event_whose_predecessor_is_lost_meanwhile_waits_for_it(transactions:
         eventually(
             WAIT_TIMEOUT,
             "the second event is in its call",
-            async || {
-                if inbox.handler.calls.load(Ordering::SeqCst) == 2 {
-                    Ok(())
-                } else {
-                    Err("not yet")
-                }
-            },
+            async || (inbox.handler.calls.load(Ordering::SeqCst) == 2).ok_or("not yet"),
         )
         .await;
         for table in ["effects", "processed_events", "inbox_sequences"] {

@@ -214,9 +214,7 @@ async fn a_timeout_whose_call_has_failed_is_not_cancelled() {
         .is_dependency_down
         .store(false, Ordering::SeqCst);
     eventually(WAIT_TIMEOUT, "it is retried", async || {
-        (dispatcher.run_once().await.unwrap() == 1)
-            .then_some(())
-            .ok_or(())
+        (dispatcher.run_once().await.unwrap() == 1).ok_or(())
     })
     .await;
     inbox.await_effects(&["1"]).await;
@@ -271,9 +269,7 @@ async fn a_timeout_does_not_wait_for_an_open_cancellation() {
     .await;
     tx.commit().await.unwrap();
     eventually(WAIT_TIMEOUT, "it is retried", async || {
-        (dispatcher.run_once().await.unwrap() == 1)
-            .then_some(())
-            .ok_or(())
+        (dispatcher.run_once().await.unwrap() == 1).ok_or(())
     })
     .await;
     assert_eq!(inbox.calls(), 1);

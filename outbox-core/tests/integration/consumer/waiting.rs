@@ -252,7 +252,7 @@ async fn healthy_events_pay_for_few_retries_of_the_events_that_keep_failing() {
     assert_eq!(consumer.deliver(&bad).await.unwrap(), [Parked; BAD_EVENTS]);
     let await_more_calls_than = async |calls| {
         eventually(WAIT_TIMEOUT, "retries go on", async || {
-            (inbox.calls() > calls).then_some(()).ok_or(inbox.calls())
+            (inbox.calls() > calls).ok_or(inbox.calls())
         })
         .await
     };

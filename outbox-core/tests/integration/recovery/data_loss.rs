@@ -38,11 +38,7 @@ async fn relay_until_published(outbox: &TestOutbox, aggregate: Uuid, last: i64) 
         let mut held = outbox.published_of(aggregate).await;
         let mut seen = HashSet::new();
         held.retain(|sequence| seen.insert(*sequence));
-        if held.iter().copied().eq(1..=last) {
-            Ok(())
-        } else {
-            Err(held)
-        }
+        held.iter().copied().eq(1..=last).ok_or(held)
     })
     .await;
     outbox.await_all_published().await;

@@ -527,7 +527,7 @@ async fn a_worker_says_that_its_timeouts_wait_until_the_publishing_process_is_ba
     eventually(WAIT_TIMEOUT, "the health names the wait", async || {
         let reasons = format!("{:?}", health.reasons());
         let is_named = reasons.contains("timeouts wait for the repair");
-        is_named.then_some(()).ok_or(reasons)
+        is_named.ok_or(reasons)
     })
     .await;
 

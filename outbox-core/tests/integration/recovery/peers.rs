@@ -70,7 +70,7 @@ fn is_refused(health: &Health) -> bool {
 
 async fn await_refusal(health: &Health) {
     eventually(WAIT_TIMEOUT, "the database is refused", async || {
-        is_refused(health).then_some(()).ok_or(health.reasons())
+        is_refused(health).ok_or(health.reasons())
     })
     .await;
 }
@@ -138,7 +138,7 @@ async fn a_refusal_ends_when_the_running_instances_move_to_the_same_database() {
 
     old_pool.set_connect_options(replication(&db));
     eventually(WAIT_TIMEOUT, "the new instance is admitted", async || {
-        (!is_refused(&health)).then_some(()).ok_or(())
+        (!is_refused(&health)).ok_or(())
     })
     .await;
     old.stop().await;
@@ -246,7 +246,7 @@ async fn a_copy_that_reconnects_first_gives_the_original_time_to_reconnect() {
     let db = newcomer().await;
     let (copy, health, to_copy) = run_through_proxy(&db, true).await;
     eventually(WAIT_TIMEOUT, "the copy has no broker", async || {
-        health.is_failing("other instances").then_some(()).ok_or(())
+        health.is_failing("other instances").ok_or(())
     })
     .await;
 

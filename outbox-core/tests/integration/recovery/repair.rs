@@ -141,7 +141,7 @@ async fn two_instances_repair_each_event_once_and_in_order_despite_a_bad_aggrega
         let is_named = reasons
             .get("outbox")
             .is_some_and(|reason| reason.contains("cannot repair thing bad"));
-        is_named.then_some(()).ok_or(reasons)
+        is_named.ok_or(reasons)
     })
     .await;
     assert!(is_blocked(&outbox(), "bad").await);

@@ -373,11 +373,7 @@ async fn in_a_full_stream_unsendable_events_fail_and_the_rest_wait() {
     let running = tokio::spawn(relay.run(stop.clone()));
     eventually(WAIT_TIMEOUT, "the unsendable one is failed", async || {
         let unsendable = outbox.state(unsendable, 1).await;
-        if unsendable.is_failed {
-            Ok(())
-        } else {
-            Err(unsendable)
-        }
+        unsendable.is_failed.ok_or(unsendable)
     })
     .await;
     assert_eq!(outbox.state(good, 1).await.attempts, 0);
@@ -425,12 +421,7 @@ async fn events_on_a_forbidden_subject_back_off_and_delay_no_other() {
     for sequence in 1..=3 {
         outbox.append(id, sequence).await;
         eventually(WAIT_TIMEOUT, "the other event is published", async || {
-            outbox
-                .state(id, sequence)
-                .await
-                .is_published
-                .then_some(())
-                .ok_or(())
+            outbox.state(id, sequence).await.is_published.ok_or(())
         })
         .await;
     }

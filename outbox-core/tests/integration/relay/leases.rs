@@ -188,11 +188,7 @@ async fn a_stopped_relay_releases_unsent_events() {
             .get_stream(&outbox.name.name)
             .await
             .unwrap();
-        if stream.info().await.unwrap().state.messages > 1_000 {
-            Ok(())
-        } else {
-            Err(())
-        }
+        (stream.info().await.unwrap().state.messages > 1_000).ok_or(())
     })
     .await;
     stop.cancel();

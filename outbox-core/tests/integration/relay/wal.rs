@@ -315,11 +315,7 @@ async fn a_reader_retains_no_wal_that_it_has_read() {
                 .await
                 .unwrap()
                 .expect("the slot exists");
-            if status.lag_bytes < 1_000_000 && status.retained < before + 10_000_000 {
-                Ok(())
-            } else {
-                Err(status)
-            }
+            (status.lag_bytes < 1_000_000 && status.retained < before + 10_000_000).ok_or(status)
         },
     )
     .await;

@@ -55,11 +55,7 @@ impl Fixture {
                     .fetch_one(&self.outbox.db)
                     .await
                     .map_err(|e| e.to_string())?;
-                if is_active == expected {
-                    Ok(())
-                } else {
-                    Err(is_active.to_string())
-                }
+                (is_active == expected).ok_or(is_active.to_string())
             },
         )
         .await;
@@ -194,11 +190,9 @@ async fn an_outage_of_the_broker_retains_no_wal_and_loses_no_event() {
                 .fetch_optional(&fixture.outbox.db)
                 .await
                 .unwrap();
-            if retained.is_some_and(|retained| retained < 16_000_000) {
-                Ok(())
-            } else {
-                Err(retained)
-            }
+            retained
+                .is_some_and(|retained| retained < 16_000_000)
+                .ok_or(retained)
         },
     )
     .await;

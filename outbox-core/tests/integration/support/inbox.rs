@@ -150,11 +150,7 @@ impl Inbox {
     pub async fn await_effects_of(&self, aggregate: Uuid, expected: &[i64]) {
         eventually(WAIT_TIMEOUT, "the events take effect", async || {
             let effects = self.effects(aggregate).await;
-            if effects == expected {
-                Ok(())
-            } else {
-                Err(effects)
-            }
+            (effects == expected).ok_or(effects)
         })
         .await;
     }
@@ -206,11 +202,7 @@ pub async fn retry_until_applied(
     eventually(WAIT_TIMEOUT, "the events take effect", async || {
         consumer.deliver_parked().await.unwrap();
         let effects = inbox.effects(aggregate).await;
-        if effects == expected {
-            Ok(())
-        } else {
-            Err(effects)
-        }
+        (effects == expected).ok_or(effects)
     })
     .await;
 }

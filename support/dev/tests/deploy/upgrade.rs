@@ -96,11 +96,7 @@ async fn an_upgrade_publishes_what_was_in_flight_and_repeats_no_effect() -> anyh
                 .fetch_all(&db)
                 .await
                 .map_err(|e| e.to_string())?;
-            if published == expected {
-                Ok(())
-            } else {
-                Err(format!("{published:?}"))
-            }
+            (published == expected).ok_or(format!("{published:?}"))
         },
     )
     .await;

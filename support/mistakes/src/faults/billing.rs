@@ -12,12 +12,7 @@ pub async fn dies(shop: &Shop, parts: &Parts) -> Result<()> {
     for order in 1..=6 {
         parts.place(shop, order..=order).await?;
         if order % 3 == 0 {
-            let died = || {
-                shop.billing
-                    .has_crashed_at(order)
-                    .then_some(())
-                    .ok_or("it lives")
-            };
+            let died = || shop.billing.has_crashed_at(order).ok_or("it lives");
             wait_until(WAIT_TIMEOUT, "billing dies", async || died()).await?;
             (parts.change_order)(&shop.service, order, "cancelled").await?;
         }

@@ -366,7 +366,7 @@ impl Stack {
                 let problems = status.map_err(|error| vec![error.to_string()])?.problems;
                 let problems: Vec<String> =
                     problems.into_iter().map(|problem| problem.text).collect();
-                problems.is_empty().then_some(()).ok_or(problems)
+                problems.is_empty().ok_or(problems)
             },
         )
         .await?;

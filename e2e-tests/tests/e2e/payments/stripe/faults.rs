@@ -69,11 +69,7 @@ async fn assert_settled(pair: &Pair, stripe: &FakeStripe, orders: &[Uuid]) {
         .await;
     eventually(WAIT_TIMEOUT, "the account agrees", async || {
         let findings = stripe.check(&pair.checker().await).await.unwrap();
-        if findings.is_empty() {
-            Ok(())
-        } else {
-            Err(findings)
-        }
+        findings.is_empty().ok_or(findings)
     })
     .await;
 }
@@ -157,9 +153,7 @@ async fn a_thin_event_is_refused_with_a_warning_that_asks_for_snapshot_events() 
 
     eventually(WAIT_TIMEOUT, "the warning is logged", async || {
         let log = service.log();
-        log.contains("sends snapshot events")
-            .then_some(())
-            .ok_or(log)
+        log.contains("sends snapshot events").ok_or(log)
     })
     .await;
 }
@@ -229,11 +223,9 @@ async fn a_refund_that_the_bank_returns_is_critical_and_is_not_repeated() {
     eventually(WAIT_TIMEOUT, "the alert's gauge counts both", async || {
         let metrics = http_client().get(pair.payments[0].admin_url("/metrics"));
         let metrics = metrics.send().await.unwrap().text().await.unwrap();
-        if metrics.contains("gateway_unrefunded_charges 2") {
-            Ok(())
-        } else {
-            Err("not yet")
-        }
+        metrics
+            .contains("gateway_unrefunded_charges 2")
+            .ok_or("not yet")
     })
     .await;
 
@@ -359,7 +351,7 @@ async fn at_the_deadline_only_an_answer_declines_an_order_whose_charge_has_an_id
     for amount in [3, 4] {
         let goal = look_ups_of(amount) + 3;
         eventually(WAIT_TIMEOUT, "the service keeps asking", async || {
-            (look_ups_of(amount) >= goal).then_some(()).ok_or(amount)
+            (look_ups_of(amount) >= goal).ok_or(amount)
         })
         .await;
     }

@@ -285,11 +285,7 @@ async fn a_webhook_brings_the_look_up_forward() {
             .await
             .unwrap()
             .rows_affected();
-        if postponed == 1 {
-            Ok(())
-        } else {
-            Err(postponed)
-        }
+        (postponed == 1).ok_or(postponed)
     })
     .await;
 
