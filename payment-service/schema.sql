@@ -152,7 +152,7 @@ CREATE INDEX payments_by_charge ON payments USING hash (charge_id);
 -- The settings with which an instance may record an intent and call the gateway. All rows name the same
 -- account, for example with its old and its new API key. src/gateway/guard.rs explains how a row gets here.
 CREATE TABLE accepted_gateways (
-    -- The SHA-256 of the URL and the API key, or the word sandbox.
+    -- The SHA-256 of the URL, the API key and whatever else names the account, or the word sandbox.
     fingerprint      text        PRIMARY KEY,
     is_sandbox       boolean     NOT NULL,
     -- True if the gateway moves no money before the intent has the charge's id.

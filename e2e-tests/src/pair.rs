@@ -295,7 +295,13 @@ impl PairBuilder {
 
     async fn try_start(self) -> anyhow::Result<Pair> {
         // Otherwise the first use of outboxctl would run cargo within one of the test's time limits.
-        test_support::build(&["order-service", self.payment_program, "outboxctl"]).await?;
+        test_support::build(&[
+            "order-service",
+            "payment-service",
+            "own-provider",
+            "outboxctl",
+        ])
+        .await?;
         let own_postgres = if self.own_servers {
             Some(Postgres::start().await?)
         } else {

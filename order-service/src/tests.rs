@@ -4,6 +4,7 @@ mod groups;
 
 use std::time::Duration;
 
+use e2e_tests::order_body;
 use outbox_core::testing::{TestInbox, appended, envelope};
 use outbox_core::timeouts::Dispatcher;
 use outbox_core::{BoxError, DomainEvent, Envelope, EventContext, Outbox, Repairer};
@@ -34,9 +35,12 @@ fn request(amount: i64) -> Request {
 }
 
 fn request_with_key(amount: i64, key: &str) -> Request {
-    let body = e2e_tests::order_body(Uuid::nil(), amount, "EUR");
-    let order = serde_json::from_value(body).unwrap();
-    let currency = "EUR".to_owned();
+    request_of(Uuid::nil(), amount, "EUR", key)
+}
+
+fn request_of(customer: Uuid, amount: i64, currency: &str, key: &str) -> Request {
+    let order = serde_json::from_value(order_body(customer, amount, currency)).unwrap();
+    let currency = currency.to_owned();
     let total = Money { amount, currency };
     Request::new(order, total, key.to_owned(), EventContext::new("test"))
 }
@@ -264,7 +268,7 @@ async fn a_request_and_the_repairer_store_the_same_rows() {
     /// The columns that no new order has, such as a tracking number, in alphabetical order.
     const SET_BY_A_LATER_CHANGE: &[&str] = &[];
     // Give every field a value here, and not the default of its column.
-    let mut complete = request(12500);
+    let mut complete = request_of(Uuid::now_v7(), 12500, "USD", "key");
     complete.order.payment_method = Some(PaymentMethod("pm_card_visa".into()));
     let id = complete.id;
     let (plain_db, restored_db) = tokio::join!(database(), database());
@@ -300,18 +304,11 @@ async fn a_repeat_gets_its_order_although_the_price_has_changed() {
     let db = database().await;
     let mut request = request(100);
     place(&db, &request).await.unwrap();
+    // Earlier releases have stored the body in this form.
+    let store_body = sqlx::query("UPDATE idempotency_keys SET request = $1");
+    let store_body = store_body.bind(order_body(Uuid::nil(), 100, "EUR"));
+    store_body.execute(&db).await.unwrap();
     request.total.amount = 120;
-    assert_eq!(replayed_order(&db, &request).await, request.id);
-}
-
-#[tokio::test]
-async fn a_key_that_an_earlier_release_has_stored_still_matches() {
-    let db = database().await;
-    let request = request(100);
-    place(&db, &request).await.unwrap();
-    let as_sent = sqlx::query("UPDATE idempotency_keys SET request = $1");
-    let as_sent = as_sent.bind(e2e_tests::order_body(Uuid::nil(), 100, "EUR"));
-    as_sent.execute(&db).await.unwrap();
     assert_eq!(replayed_order(&db, &request).await, request.id);
 }
 

@@ -24,7 +24,7 @@ pub mod nats;
 pub mod telemetry;
 mod util;
 
-// You can read the main path without these modules, because only `runtime` imports them. It starts
+// You can read the main path without these modules, because it imports them only in `runtime`, which starts
 // them in the background: `recovery` deals with data that the database or the broker has lost,
 // `retention` deletes old rows, `gauges` measures the backlog, and `rebuild` fills a projection again.
 #[cfg(feature = "admin")]

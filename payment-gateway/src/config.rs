@@ -1,6 +1,7 @@
 //! The settings of a provider.
 
 use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
@@ -17,7 +18,7 @@ pub(crate) const API_KEY_SETTING: &str = "GATEWAY_API_KEY";
 
 /// How to reach a provider. The URL and the secrets may have the form `file:PATH`. The service
 /// reads such a file for each attempt, so you can replace a secret without a restart.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone)]
 pub struct GatewayConfig {
     /// The provider's URL, such as `stripe+https://api.stripe.com`, or the word `sandbox`. The
     /// scheme selects the provider.
@@ -29,16 +30,19 @@ pub struct GatewayConfig {
     pub webhook_secret: Option<String>,
     /// Timeout of each HTTP request to the provider.
     pub timeout: Duration,
+    /// The names and values that `own_setting` has returned.
+    own: Arc<Mutex<Vec<(String, String)>>>,
 }
 
 impl GatewayConfig {
-    /// Returns settings for a test, without a secret for webhooks.
+    /// Returns settings without a secret for webhooks, and with a timeout of 30 seconds.
     pub fn new(url: &str, api_key: Option<&str>) -> Self {
         Self {
             url: url.to_owned(),
             api_key: api_key.map(str::to_owned),
             webhook_secret: None,
             timeout: Duration::from_secs(30),
+            own: Arc::default(),
         }
     }
 
@@ -48,8 +52,34 @@ impl GatewayConfig {
         Ok(Self {
             url: secret(URL_SETTING, &self.url)?,
             api_key: optional_secret(API_KEY_SETTING, self.api_key.as_deref())?,
+            own: Arc::default(),
             ..self.clone()
         })
+    }
+
+    /// Reads an environment variable that only your provider needs. If it has the form `file:PATH`,
+    /// the service creates the provider again whenever that file changes. Fails if the variable is
+    /// missing or empty, or if its file cannot be read.
+    pub fn own_setting(&self, name: &str) -> Result<String, StartError> {
+        let value = read_variable(name)?;
+        self.own().push((name.to_owned(), value.clone()));
+        Ok(value)
+    }
+
+    /// Returns true if a provider that was created with `earlier` has the values that the files of
+    /// these settings have now. Fails if a file cannot be read.
+    pub fn is_unchanged_since(&self, earlier: &Self) -> Result<bool, StartError> {
+        for (name, value) in earlier.own().iter() {
+            if read_variable(name)? != *value {
+                return Ok(false);
+            }
+        }
+        let now = self.read_files()?;
+        Ok(now.url == earlier.url && now.api_key == earlier.api_key)
+    }
+
+    fn own(&self) -> MutexGuard<'_, Vec<(String, String)>> {
+        self.own.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the present value of `GATEWAY_WEBHOOK_SECRET`. Fails if its file cannot be read.
@@ -78,12 +108,10 @@ impl fmt::Debug for GatewayConfig {
     }
 }
 
-/// Reads an environment variable that only your provider needs, and that may have the form
-/// `file:PATH`. Fails if it is missing or empty, or if its file cannot be read.
-pub fn own_setting(name: &str) -> Result<String, StartError> {
+fn read_variable(name: &str) -> Result<String, StartError> {
     let value = std::env::var(name).ok();
     optional_secret(name, value.as_deref())?
-        .ok_or_else(|| StartError::setting(name, "is required for this provider"))
+        .ok_or_else(|| StartError::setting(name, "is required for this provider, as UTF-8"))
 }
 
 /// Reads a secret that need not be set. An empty value counts as not set.

@@ -33,7 +33,7 @@ use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 use uuid::Uuid;
 
-pub use self::config::{GatewayConfig, SANDBOX, own_setting};
+pub use self::config::{GatewayConfig, SANDBOX};
 pub use self::http::HttpGateway;
 pub use self::instrumented::{GATEWAY_CALLS, Instrumented};
 pub use self::sandbox::Sandbox;
@@ -370,7 +370,7 @@ impl GatewayError {
 }
 
 /// What a verified webhook says about one payment, which need not be a payment of this service.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Notification {
     /// How the webhook names its payment.
     pub subject: Subject,
@@ -379,7 +379,7 @@ pub struct Notification {
 }
 
 /// How a webhook names its payment.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Subject {
     /// The `payment_id` of the [`ChargeRequest`] or the [`RefundRequest`].
     Payment(Uuid),
@@ -389,7 +389,7 @@ pub enum Subject {
 }
 
 /// What a webhook says has happened to the customer's money.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Topic {
     /// The provider has taken the money.
     Captured,

@@ -70,12 +70,10 @@ impl Config {
                 "is required: the URL of your gateway, or `sandbox` for one that moves no money";
             return Err(StartError::setting("PAYMENT_GATEWAY_URL", problem));
         };
-        Ok(GatewayConfig {
-            url,
-            api_key: self.gateway_api_key.clone(),
-            webhook_secret: self.gateway_webhook_secret.clone(),
-            timeout: self.gateway_timeout,
-        })
+        let mut config = GatewayConfig::new(&url, self.gateway_api_key.as_deref());
+        config.webhook_secret = self.gateway_webhook_secret.clone();
+        config.timeout = self.gateway_timeout;
+        Ok(config)
     }
 }
 

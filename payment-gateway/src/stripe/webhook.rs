@@ -45,7 +45,7 @@ pub fn verify(
         return Err(WebhookError::Expired);
     }
 
-    let event: Value = serde_json::from_slice(body).map_err(|_| WebhookError::Unreadable)?;
+    let event: Value = serde_json::from_slice(body).unwrap_or_default();
     if event["object"] == "v2.core.event" {
         return Err(WebhookError::Thin);
     }

@@ -72,7 +72,7 @@ impl From<sqlx::Error> for Refusal {
     }
 }
 
-/// A gateway with one fixed URL and API key. An attempt makes all its calls through one `Account`,
+/// A gateway whose settings are fixed. An attempt makes all its calls through one `Account`,
 /// so a key that is replaced in its file cannot redirect a call that has passed the check.
 pub struct Account {
     pub gateway: Box<dyn Gateway>,
@@ -317,10 +317,13 @@ impl Guard {
     /// A setting in a file can change while the service runs.
     fn read_settings(&self) -> Result<Arc<Account>, Refusal> {
         let invalid = |error: StartError| Refusal::Unchecked(error.to_string());
-        let config = self.config.read_files().map_err(invalid)?;
         let mut latest = self.latest();
-        if latest.config != config {
-            *latest = Arc::new(Account::new(&config, self.connect).map_err(invalid)?);
+        if !self
+            .config
+            .is_unchanged_since(&latest.config)
+            .map_err(invalid)?
+        {
+            *latest = Arc::new(Account::new(&self.config, self.connect).map_err(invalid)?);
         }
         Ok(Arc::clone(&latest))
     }

@@ -5,6 +5,7 @@
 //! out of order does no harm. A lost webhook only delays a payment that is still pending. But a final
 //! payment has no scheduled check, so if `refund.failed` is lost, only the audit finds the failure.
 
+use std::collections::HashSet;
 use std::num::NonZeroU32;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -12,6 +13,7 @@ use std::time::Duration;
 use axum::extract::{Extension, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
+use futures::{StreamExt, TryStreamExt, stream};
 use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
 use outbox_core::{EventContext, Outbox, timeouts};
 use payment_gateway::{Notification, Subject, WebhookError};
@@ -22,6 +24,9 @@ use utoipa_axum::router::OpenApiRouter;
 use crate::gateway::guard::Guard;
 use crate::settlement::CheckPayment;
 use crate::store;
+
+/// How many notifications of one webhook are handled at once, each on a connection of its own.
+const CONCURRENCY: usize = 4;
 
 /// Returns the webhook's route. Only the provider calls this route, so the route is not in the
 /// OpenAPI document, and checks the provider's signature instead of a bearer token.
@@ -35,57 +40,60 @@ async fn receive(
     State((state, guard)): State<(AppState, Arc<Guard>)>,
     Extension(context): Extension<EventContext>,
     headers: HeaderMap,
-    RawBody(body): RawBody,
+    body: Result<RawBody, Problem>,
 ) -> Result<StatusCode, Problem> {
-    let notifications = guard
-        .unchecked()
-        .gateway
-        .verify_webhook(&headers, &body)
-        .inspect_err(log_refusal)
-        .map_err(|error| match error {
-            WebhookError::NotConfigured => Problem::not_found(error.to_string()),
-            _ => Problem::bad_request(error.to_string()),
-        })?;
+    let RawBody(body) =
+        body.inspect_err(|_| log_refusal("let it send at most 64 KiB, without a pause"))?;
+    let verified = guard.unchecked().gateway.verify_webhook(&headers, &body);
+    let notifications: HashSet<_> = verified.map_err(refuse)?.into_iter().collect();
     // After an error, the provider sends the whole webhook again, which does no harm.
-    let check_all = async move {
-        for notification in notifications {
-            check_now(&state.outbox, &context, notification).await?;
-        }
-        Ok::<_, outbox_core::Error>(())
-    };
-    run_detached(&state.tasks, check_all).await?;
+    let check = move |it| check_now(state.outbox.clone(), context.clone(), it);
+    let checks = stream::iter(notifications).map(Ok);
+    run_detached(
+        &state.tasks,
+        checks.try_for_each_concurrent(CONCURRENCY, check),
+    )
+    .await?;
     Ok(StatusCode::OK)
 }
 
-/// Warns of a refused webhook, because with a wrong secret you would otherwise lose every webhook
-/// without a sign. But anybody can send a bad webhook. So each cause gets at most one line a minute,
-/// the line quotes nothing of the request, and the health status does not change.
-fn log_refusal(error: &WebhookError) {
-    static LIMIT: LazyLock<DefaultKeyedRateLimiter<&str>> =
-        LazyLock::new(|| RateLimiter::keyed(Quota::per_minute(NonZeroU32::MIN)));
-
-    let advice = match error {
+fn refuse(error: WebhookError) -> Problem {
+    log_refusal(match error {
         WebhookError::NotConfigured | WebhookError::InvalidSignature => {
             "check GATEWAY_WEBHOOK_SECRET"
         }
         WebhookError::Expired => "check this machine's clock",
         WebhookError::Unreadable => "check the format that the webhook is set to",
         WebhookError::Thin => "replace the webhook with one that sends snapshot events",
-    };
+    });
+    match error {
+        WebhookError::NotConfigured => Problem::not_found(error.to_string()),
+        _ => Problem::bad_request(error.to_string()),
+    }
+}
+
+/// Warns of a refused webhook, because with a wrong secret you would otherwise lose every webhook
+/// without a sign. But anybody can send a bad webhook. So each cause gets at most one line a minute,
+/// the line quotes nothing of the request, and the health status does not change.
+fn log_refusal(advice: &'static str) {
+    static LIMIT: LazyLock<DefaultKeyedRateLimiter<&str>> =
+        LazyLock::new(|| RateLimiter::keyed(Quota::per_minute(NonZeroU32::MIN)));
+
     if LIMIT.check_key(&advice).is_ok() {
-        tracing::warn!(%error, "refused a webhook; if your payment provider has sent it, {advice}");
+        tracing::warn!("refused a webhook; if your payment provider has sent it, {advice}");
     }
 }
 
 /// Schedules a `CheckPayment` that is due at once. If the payment has a later check scheduled, the
 /// new timeout replaces that check.
 async fn check_now(
-    outbox: &Outbox,
-    context: &EventContext,
+    outbox: Outbox,
+    context: EventContext,
     Notification { subject, topic }: Notification,
 ) -> Result<(), outbox_core::Error> {
     let payment = match subject {
         Subject::Payment(id) => store::find(outbox.pool(), id).await?,
+        Subject::Charge(id) if id.contains('\0') => None, // PostgreSQL would refuse the query
         Subject::Charge(id) => store::find_by_charge(outbox.pool(), &id).await?,
     };
     // Without a payment there is nothing to check. Either the charge is not ours, or the handler of
@@ -99,7 +107,7 @@ async fn check_now(
         return Ok(());
     }
     let payment_id = payment.id;
-    let mut tx = outbox.begin(context).await?;
+    let mut tx = outbox.begin(&context).await?;
     timeouts::schedule(
         &mut tx,
         payment_id,

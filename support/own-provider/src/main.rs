@@ -9,17 +9,11 @@ use payment_gateway::reqwest::header::HeaderMap;
 use payment_gateway::{
     Charge, ChargeQuery, ChargeRequest, ChargeStatus, Gateway, GatewayConfig, GatewayError,
     HttpGateway, Notification, PreparedCharges, RefundRequest, Subject, Topic, WebhookError,
-    own_setting,
 };
 use service_kit::StartError;
 
 fn main() -> ExitCode {
-    payment_service::run_with(|config| {
-        Ok(Box::new(Acme::new(
-            config,
-            own_setting("MERCHANT_ACCOUNT")?,
-        )?))
-    })
+    payment_service::run_with(|config| Ok(Box::new(Acme::new(config)?)))
 }
 
 struct Acme {
@@ -29,7 +23,9 @@ struct Acme {
 }
 
 impl Acme {
-    fn new(config: &GatewayConfig, merchant: String) -> Result<Self, StartError> {
+    fn new(config: &GatewayConfig) -> Result<Self, StartError> {
+        let merchant = config.own_setting("MERCHANT_ACCOUNT")?;
+        config.read_webhook_secret()?; // a wrong path is to stop the start
         let mut config = config.clone();
         config.url = format!("{}/{merchant}", config.url);
         let api = HttpGateway::new(&config)?;
@@ -44,7 +40,8 @@ impl Acme {
 /// An entry of a webhook's body, which is a list.
 #[derive(serde::Deserialize)]
 struct Entry {
-    charge_id: String,
+    /// Missing in an event such as a payout.
+    charge_id: Option<String>,
     event: String,
 }
 
@@ -84,15 +81,16 @@ impl Gateway for Acme {
 
         let entries: Vec<Entry> =
             serde_json::from_slice(body).map_err(|_| WebhookError::Unreadable)?;
-        let notifications = entries.into_iter().map(|entry| Notification {
-            subject: Subject::Charge(entry.charge_id),
-            topic: match &*entry.event {
+        let notifications = entries.into_iter().filter_map(|entry| {
+            let subject = Subject::Charge(entry.charge_id?);
+            let topic = match &*entry.event {
                 "capture" => Topic::Captured,
                 "refund" => Topic::Refund,
                 "refund_failed" => Topic::RefundFailed,
                 "chargeback" => Topic::Dispute,
                 _ => Topic::Other,
-            },
+            };
+            Some(Notification { subject, topic })
         });
         Ok(notifications.collect())
     }

@@ -3,7 +3,7 @@
 use sqlx::{AssertSqlSafe, Connection, PgConnection};
 use uuid::Uuid;
 
-use crate::postgres::Postgres;
+use crate::postgres::{Postgres, limit_lock_waits};
 
 /// A copy of a database, on the same server.
 #[derive(Debug, Clone)]
@@ -41,6 +41,7 @@ impl Postgres {
             ["restored", "replaced"].map(|what| format!("{what}_{}", Uuid::now_v7().simple()));
         let mut admin = self.connect().await?;
         copy_database(&mut admin, copy, &restored).await?;
+        limit_lock_waits(&mut admin, &restored).await?;
         close(&mut admin, database).await?;
         // Swap atomically, so that the database name always exists.
         let mut tx = admin.begin().await?;

@@ -186,15 +186,9 @@ impl Postgres {
     ) -> anyhow::Result<String> {
         let name = format!("{prefix:.30}_{}", Uuid::now_v7().simple());
         let mut admin = self.connect().await?;
-        for statement in [
-            format!(r#"CREATE DATABASE "{name}" {options}"#),
-            // Otherwise a test that waits for a lock of its own would never end.
-            format!(r#"ALTER DATABASE "{name}" SET lock_timeout = '2min'"#),
-        ] {
-            sqlx::raw_sql(AssertSqlSafe(statement))
-                .execute(&mut admin)
-                .await?;
-        }
+        let create = AssertSqlSafe(format!(r#"CREATE DATABASE "{name}" {options}"#));
+        sqlx::query(create).execute(&mut admin).await?;
+        limit_lock_waits(&mut admin, &name).await?;
         Ok(self.url(&name))
     }
 
@@ -268,6 +262,15 @@ impl Postgres {
     pub async fn thaw(&self) -> anyhow::Result<()> {
         self.server.thaw().await
     }
+}
+
+/// Without this limit, a test that waits for a lock of its own would never end.
+pub(crate) async fn limit_lock_waits(admin: &mut PgConnection, database: &str) -> sqlx::Result<()> {
+    let limit = format!(r#"ALTER DATABASE "{database}" SET lock_timeout = '2min'"#);
+    sqlx::query(AssertSqlSafe(limit))
+        .execute(admin)
+        .await
+        .map(drop)
 }
 
 /// Creates an empty database whose name begins with `prefix`, and returns its URL. All tests of a

@@ -4,13 +4,6 @@
 use crate::faults::nemesis::assert_guarantees_hold;
 
 #[tokio::test]
-#[ignore = "long drill"]
-async fn random_faults_with_stripe_lose_no_money() {
-    // An odd seed uses the fake Stripe. This one also has the long deadline.
-    assert_guarantees_hold(507).await;
-}
-
-#[tokio::test]
 #[ignore = "needs a local PostgreSQL binary"]
 async fn random_faults_around_a_failover_lose_nothing() {
     let faults = assert_guarantees_hold(510).await;

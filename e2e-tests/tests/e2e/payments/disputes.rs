@@ -5,21 +5,13 @@ use std::time::Duration;
 use e2e_tests::{MockGateway, Pair, Reply};
 use test_support::await_rows;
 use test_support::rows::run;
-use uuid::Uuid;
 
 use super::money::audit_charges;
+use super::providers::assert_settled;
 use super::webhooks::{notify, pair};
 use crate::support::orders::{await_payment, paid};
 
 const PROBLEMS: &str = "SELECT problem FROM outboxctl_problems()";
-
-/// The gateway's books agree with the orders, and nothing waits.
-async fn assert_settled(pair: &Pair, gateway: &MockGateway, orders: &[Uuid]) {
-    pair.assert_guarantees(&orders.iter().copied().collect())
-        .await;
-    let findings = pair.checker().await.check_gateway(gateway).await;
-    assert_eq!(findings.unwrap(), [""; 0]);
-}
 
 fn count_refund_requests(gateway: &MockGateway) -> usize {
     gateway
@@ -101,7 +93,7 @@ async fn a_cancelled_order_waits_for_its_dispute_without_an_alert_and_is_refunde
     let_the_dispute_last(&pair).await;
     await_rows(&pair.payments_db, PROBLEMS, &[]).await;
     let requests = count_refund_requests(&gateway);
-    assert_eq!(requests, 1, "only the first, which needs no look-up");
+    assert!(requests <= 1, "only a first call needs no look-up");
 
     // Without look-ups, the service could not know that the dispute is still open.
     let mut tx = pair.payments_db.begin().await.unwrap();

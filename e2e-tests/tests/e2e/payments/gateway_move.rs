@@ -21,7 +21,7 @@ const URL: &str = "PAYMENT_GATEWAY_URL";
 const SANDBOX: [(&str, &str); 1] = [(URL, "sandbox")];
 
 const IS_SANDBOX: &str = "PAYMENT_GATEWAY_URL is sandbox, but";
-const IS_OTHER_ACCOUNT: &str = "an account that knows no charge";
+pub const IS_OTHER_ACCOUNT: &str = "an account that knows no charge";
 
 const LOST_RESPONSE: i64 = 501;
 const PENDING: i64 = 502;
@@ -32,7 +32,7 @@ const FORGET_GATEWAY: &str = "DELETE FROM accepted_gateways";
 /// As after a restart of the database, each attempt for an earlier order then begins with a look-up.
 const RESTART_DATABASE: &str = "UPDATE inbox_epochs SET first_seen_at = now()";
 
-async fn start(pair: &Pair, gateway: &[(&str, &str)]) -> Service {
+pub async fn start(pair: &Pair, gateway: &[(&str, &str)]) -> Service {
     let common = [
         ("DATABASE_URL", &*pair.payments_url),
         ("DATABASE_POOL", "10"),
@@ -55,7 +55,7 @@ async fn confirm_move(pair: &Pair, gateway_url: &str, flags: &[&str]) -> CtlOutp
 }
 
 /// Waits until `/health/ready` has this status, and a body with this text.
-async fn await_readiness(service: &Service, status: u16, text: &str) {
+pub async fn await_readiness(service: &Service, status: u16, text: &str) {
     eventually(WAIT_TIMEOUT, text, async || {
         let ready = try_send(http_client().get(service.admin_url("/health/ready"))).await;
         let ready = ready.map_err(|error| error.to_string())?;
@@ -87,11 +87,7 @@ async fn failing_gateway() -> MockGateway {
 
 async fn place_in_doubt(pair: &Pair, gateway: &MockGateway) -> Uuid {
     let order = pair.place(LOST_RESPONSE, "EUR").await.id;
-    eventually(WAIT_TIMEOUT, "the gateway has the money", async || {
-        let statuses = gateway.statuses_of(order);
-        (statuses == ["captured"]).ok_or(statuses)
-    })
-    .await;
+    super::providers::await_statuses(gateway, order, &["captured"]).await;
     order
 }
 
@@ -162,21 +158,20 @@ async fn a_charge_in_doubt_keeps_other_gateways_out_although_no_payment_is_store
 #[tokio::test]
 async fn a_charge_in_doubt_keeps_another_merchant_account_out() {
     let gateway = failing_gateway().await;
-    let pair = super::webhooks::pair(&gateway).start().await;
+    let folder = private_folder("merchant").unwrap();
+    let file = folder.path().join("name");
+    std::fs::write(&file, "shop").unwrap();
+    let setting = format!("file:{}", file.display());
+    let pair = super::webhooks::pair(&gateway).payment_setting("MERCHANT_ACCOUNT", &setting);
+    let pair = pair.start().await;
     let order = place_in_doubt(&pair, &gateway).await;
-    stop(&pair.payments[0]).await;
+
+    std::fs::write(&file, "other").unwrap();
+    await_waiting(&pair, order, "cannot tell yet").await;
     gateway.allow_look_ups();
+    await_readiness(&pair.payments[0], 503, IS_OTHER_ACCOUNT).await;
 
-    let settings = [
-        ("DATABASE_URL", &*pair.payments_url),
-        ("NATS_URL", pair.nats.url()),
-        (URL, gateway.url()),
-        ("MERCHANT_ACCOUNT", "other"),
-    ];
-    let other = Service::start("own-provider", &settings).await.unwrap();
-    await_readiness(&other, 503, IS_OTHER_ACCOUNT).await;
-
-    pair.payments[0].restart().await.unwrap();
+    std::fs::write(&file, "shop").unwrap();
     pair.await_status(order, "paid").await;
     assert_eq!(gateway.calls().len(), 1);
 }

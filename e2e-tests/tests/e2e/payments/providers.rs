@@ -40,7 +40,7 @@ async fn await_payment(pair: &Pair, order: Uuid, status_and_reason: &str) {
     .await;
 }
 
-async fn await_statuses(gateway: &MockGateway, order: Uuid, expected: &[&str]) {
+pub async fn await_statuses(gateway: &MockGateway, order: Uuid, expected: &[&str]) {
     eventually(
         WAIT_TIMEOUT,
         &format!("the gateway has {expected:?}"),
@@ -53,7 +53,7 @@ async fn await_statuses(gateway: &MockGateway, order: Uuid, expected: &[&str]) {
 }
 
 /// The ledger agrees with the orders, and nothing waits.
-async fn assert_settled(pair: &Pair, gateway: &MockGateway, orders: &[Uuid]) {
+pub async fn assert_settled(pair: &Pair, gateway: &MockGateway, orders: &[Uuid]) {
     pair.assert_guarantees(&orders.iter().copied().collect())
         .await;
     assert_eq!(

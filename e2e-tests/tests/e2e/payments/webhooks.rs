@@ -38,7 +38,10 @@ async fn post(pair: &Pair, body: &str, secret: &str) -> u16 {
 
 /// Sends one webhook about a charge of another application, and the charges of these orders.
 async fn post_event(pair: &Pair, gateway: &MockGateway, event: &str, orders: &[Uuid]) -> u16 {
-    let mut entries = vec![json!({"charge_id": "foreign", "event": event})];
+    let mut entries = vec![
+        json!({"charge_id": "foreign\0", "event": event}),
+        json!({"event": "payout"}),
+    ];
     for charge in gateway.charges() {
         if orders.contains(&charge.order_id) {
             entries.push(json!({"charge_id": charge.id, "event": event}));
@@ -72,6 +75,7 @@ async fn refused_webhooks_cause_one_warning_and_leave_the_service_healthy() {
     for _ in 0..70 {
         assert_eq!(post(&pair, "[]", "another secret").await, 400);
     }
+    assert_eq!(post(&pair, &" ".repeat(64 * 1024 + 1), SECRET).await, 413);
 
     // A slow ping of the database may fail one check, but no response may mention the webhooks.
     eventually(WAIT_TIMEOUT, "the service is healthy", async || {
@@ -86,7 +90,7 @@ async fn refused_webhooks_cause_one_warning_and_leave_the_service_healthy() {
     // A process that ends does not wait long for a slow disk, so it could lose the warning.
     eventually(WAIT_TIMEOUT, "the warning is logged", async || {
         let log = service.log();
-        log.contains("GATEWAY_WEBHOOK_SECRET").ok_or(log)
+        log.contains("at most 64 KiB").ok_or(log)
     })
     .await;
     // The log is complete only when the process has ended.

@@ -18,7 +18,7 @@ fn the_main_path_imports_nothing_from_above() {
             continue;
         };
         for line in file.text.lines().filter(|line| !line.contains("//")) {
-            let is_imported = |above| line.contains(&format!("crate::{above}::"));
+            let is_imported = |above| line.contains(&format!("crate::{above}"));
             assert!(
                 !layers[layer + 1..].iter().any(is_imported),
                 "{}: {line}",

@@ -17,6 +17,7 @@ use test_support::{Postgres, await_count, await_rows, eventually, http_client};
 use uuid::Uuid;
 
 use super::VISA;
+use crate::payments::gateway_move::{IS_OTHER_ACCOUNT, await_readiness, start};
 use crate::payments::money::audit_with;
 use crate::payments::webhooks::await_look_ups;
 use crate::support::WAIT_TIMEOUT;
@@ -140,6 +141,21 @@ async fn a_refund_from_the_dashboard_that_the_bank_returns_is_critical() {
     payments_ctl(&pair)
         .await_problem(&format!("for order {order} is not refunded: {reason}"))
         .await;
+}
+
+#[tokio::test]
+async fn a_new_key_needs_no_confirmation_but_another_account_does() {
+    let stripe = FakeStripe::start(ordinary).await;
+    let other = FakeStripe::start(ordinary).await;
+    let pair = pair(&stripe).start().await;
+    pair.await_status(place(&pair, 100).await, "paid").await;
+
+    let [url, ..] = stripe.settings();
+    let new_key = start(&pair, &[url, ("GATEWAY_API_KEY", "sk_test_new")]).await;
+    let wrong = start(&pair, &other.settings()).await;
+
+    new_key.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+    await_readiness(&wrong, 503, IS_OTHER_ACCOUNT).await;
 }
 
 #[tokio::test]

@@ -559,3 +559,12 @@ async fn an_intent_that_the_search_lacks_is_found_in_the_list() {
         );
     }
 }
+
+mod nightly {
+    #[tokio::test]
+    #[ignore = "long drill"]
+    async fn random_faults_with_stripe_lose_no_money() {
+        // An odd seed uses the fake Stripe. This one also has the long deadline.
+        crate::faults::nemesis::assert_guarantees_hold(507).await;
+    }
+}
