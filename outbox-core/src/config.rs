@@ -98,13 +98,16 @@ impl RelayConfig {
     }
 }
 
-/// Settings for creating a service's stream. They do not change an existing stream, but the library
-/// logs a warning if that stream has a lower value.
+/// Settings for creating a service's stream. If an existing stream differs, the library logs a warning.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct StreamConfig {
-    /// How long the stream keeps an event.
+    /// How long the stream keeps an event. If you change this from its default, the library also raises
+    /// the age of an existing stream, where NATS permits that.
     pub max_age: Duration,
+    /// True if somebody has chosen `max_age`, even if it equals the default.
+    #[doc(hidden)]
+    pub is_max_age_set: bool,
     /// Maximum size of the stream in bytes; `None` for no limit. A full stream refuses new events,
     /// which then wait in the outbox.
     pub max_bytes: Option<i64>,
@@ -119,6 +122,7 @@ impl Default for StreamConfig {
     fn default() -> Self {
         Self {
             max_age: days(7),
+            is_max_age_set: false,
             max_bytes: None,
             duplicate_window: seconds(120),
             replicas: 1,

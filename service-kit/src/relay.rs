@@ -40,10 +40,10 @@ struct Config {
     /// other value the relay polls.
     #[arg(long, env, default_value = "embedded")]
     relay: RelaySetting,
-    /// Whether this relay also creates the stream and runs retention and reconciliation. Turn this
-    /// off if a service already does that work.
-    #[arg(long, env, default_value = "on")]
-    maintenance: Switch,
+    /// Whether this relay also creates the stream and runs retention and reconciliation. Choose `off`
+    /// if a service does that work. This setting is required.
+    #[arg(long, env)]
+    maintenance: Option<Switch>,
     #[command(flatten)]
     retention: RetentionArgs,
     #[command(flatten)]
@@ -104,8 +104,6 @@ async fn run(config: Config) -> Result<ExitCode, StartError> {
     settings.relay = config.relaying.config();
     settings.stream = config.stream.config();
     settings.retention = config.retention.config();
-    settings.skip_maintenance = config.maintenance == Switch::Off;
-    settings.skip_stream_creation = config.maintenance == Switch::Off;
 
     let db = relay_pool(&config.database, PROGRAM)?;
     if let Some(Command::Migrate {
@@ -124,6 +122,14 @@ async fn run(config: Config) -> Result<ExitCode, StartError> {
         });
         return migrate_command(&db, &Migrator::with_migrations(Vec::new()), stream.as_ref()).await;
     }
+    // With a default of `on`, our 14 days would delete the events that a service keeps for years. With
+    // `off`, an outbox without a service would never be reconciled.
+    let problem = "is required: `off` if a service uses this database, and `on` if none does";
+    let maintenance = config
+        .maintenance
+        .ok_or(StartError::setting("MAINTENANCE", problem))?;
+    settings.skip_maintenance = maintenance == Switch::Off;
+    settings.skip_stream_creation = maintenance == Switch::Off;
     let mut process = Supervisor::new(&config.process);
     process.announce(PROGRAM, env!("CARGO_PKG_VERSION"));
     let broker = Arc::new(OnceLock::new());

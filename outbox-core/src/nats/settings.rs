@@ -75,6 +75,7 @@ pub(crate) async fn raise_max_age(
     {
         config["max_age"] = age.into();
         request("UPDATE", &config).await?;
+        tracing::info!(stream = name, max_age = ?Duration::from_nanos(age), "raised the stream's max_age to the setting");
     }
     Ok(())
 }

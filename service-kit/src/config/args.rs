@@ -156,10 +156,11 @@ impl RetentionArgs {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Stream")]
 pub struct StreamArgs {
-    /// How long the stream keeps a message. The service raises the age of an existing stream if NATS
-    /// permits that. /health/status shows any other difference from the STREAM_* settings.
-    #[arg(long, env, default_value = "7d", value_parser = duration)]
-    pub stream_max_age: Duration,
+    /// How long the stream keeps a message. If you set this, the service raises the age of an existing
+    /// stream where NATS permits that. /health/status shows any other difference from the STREAM_*
+    /// settings [default: 7d].
+    #[arg(long, env, value_parser = duration)]
+    pub stream_max_age: Option<Duration>,
     /// Maximum size of the stream in bytes [default: unlimited].
     #[arg(long, env, value_parser = clap::value_parser!(i64).range(1..))]
     pub stream_max_bytes: Option<i64>,
@@ -178,7 +179,8 @@ impl StreamArgs {
     /// The stream's settings.
     pub fn config(&self) -> StreamConfig {
         let mut config = StreamConfig::default();
-        config.max_age = self.stream_max_age;
+        config.max_age = self.stream_max_age.unwrap_or(config.max_age);
+        config.is_max_age_set = self.stream_max_age.is_some();
         config.max_bytes = self.stream_max_bytes;
         config.duplicate_window = self.stream_duplicate_window;
         config.replicas = self.stream_replicas;

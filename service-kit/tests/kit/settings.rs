@@ -119,6 +119,12 @@ async fn settings_that_contradict_each_other_are_one_line_that_names_both() {
 }
 
 #[tokio::test]
+async fn a_relay_does_not_guess_whether_it_may_delete_old_events() {
+    let line = startup_error("outbox-relay", &[UNREACHABLE_DATABASE]).await;
+    assert!(line.contains("MAINTENANCE: is required"), "{line}");
+}
+
+#[tokio::test]
 async fn a_port_that_is_taken_is_one_line_that_names_the_setting() {
     let taken = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let taken = taken.local_addr().unwrap().to_string();
@@ -134,6 +140,7 @@ async fn a_port_that_is_taken_is_one_line_that_names_the_setting() {
                 ("HTTP_ADDR", &*http),
                 ("ADMIN_ADDR", &*admin),
                 (variable, &taken),
+                ("MAINTENANCE", "off"),
             ];
             // The log may report that the broker cannot be reached; this test checks the other
             // lines.

@@ -271,6 +271,35 @@ async fn a_deploy_raises_the_streams_age_where_it_may_and_shows_each_other_diffe
 }
 
 #[tokio::test]
+async fn only_an_age_that_somebody_has_set_changes_a_stream() {
+    for (setting, days) in [("", 1), ("7d", 7)] {
+        let nats = Nats::start().await.unwrap();
+        let config = stream::Config {
+            max_age: Duration::from_hours(24),
+            ..parcels_stream()
+        };
+        let stream = nats
+            .jetstream()
+            .await
+            .unwrap()
+            .create_stream(config)
+            .await
+            .unwrap();
+
+        let service = start_template(&nats, &[("STREAM_MAX_AGE", setting)]).await;
+
+        let line = if days == 1 {
+            "--max-age 604800s"
+        } else {
+            "raised the stream's max_age"
+        };
+        super::await_log_line(&service, line).await;
+        let max_age = stream.get_info().await.unwrap().config.max_age;
+        assert_eq!(max_age, Duration::from_hours(days * 24));
+    }
+}
+
+#[tokio::test]
 async fn the_services_own_durable_is_brought_up_to_date() {
     let nats = Nats::start().await.unwrap();
     let jetstream = nats.jetstream().await.unwrap();

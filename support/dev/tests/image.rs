@@ -63,6 +63,7 @@ async fn cdc_publishes_over_tls_with_a_private_ca() -> Result<()> {
             "--detach",
             "--network=host",
             "--env=RELAY=cdc",
+            "--env=MAINTENANCE=on",
             "--name",
             &container.0,
         ])

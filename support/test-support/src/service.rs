@@ -93,6 +93,9 @@ impl Service {
         // The last setting of a name counts, so the caller's settings win over dev.env. And dev.env
         // wins over the environment, so a test never reaches a real provider that your shell names.
         settings.splice(..0, development_settings(&name)?);
+        if name == "outbox-relay" {
+            settings.insert(0, ("MAINTENANCE".to_owned(), "on".to_owned()));
+        }
         if broker_is_cluster() {
             settings.insert(0, ("STREAM_REPLICAS".to_owned(), CLUSTER_SIZE.to_string()));
         }

@@ -173,7 +173,7 @@ async fn a_database_with_other_migrations_gets_one_clear_error_and_stays_untouch
     let library = [
         (TEMPLATE, &[][..], 2),
         (TEMPLATE, &["migrate"], 2),
-        ("outbox-relay", &[], 2),
+        ("outbox-relay", &["--maintenance=off"], 2),
         ("outboxctl", &["status"], 1),
     ];
     for (table, programs) in [
