@@ -41,9 +41,10 @@ pub fn address(text: &str) -> Result<SocketAddr, &'static str> {
 }
 
 /// Resolves a secret: `file:PATH` is the file's current content, and anything else is literal.
-/// White space around the secret is removed, because `echo` and most editors add a line end.
+/// White space around the secret is removed, because `echo` and most editors add a newline. So is a
+/// byte order mark, which some editors on Windows add.
 pub fn secret(setting: &str, value: &str) -> Result<String, StartError> {
-    let value = value.trim();
+    let value = trim(value);
     value
         .strip_prefix("file:")
         .map_or_else(|| Ok(value.to_owned()), |path| read_file(setting, path))
@@ -52,7 +53,11 @@ pub fn secret(setting: &str, value: &str) -> Result<String, StartError> {
 pub fn read_file(setting: &str, path: &str) -> Result<String, StartError> {
     let text = std::fs::read_to_string(path)
         .map_err(|error| StartError::setting(setting, format!("{path}: {error}")))?;
-    Ok(text.trim().to_owned())
+    Ok(trim(&text).to_owned())
+}
+
+fn trim(text: &str) -> &str {
+    text.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}')
 }
 
 #[cfg(test)]
@@ -89,7 +94,7 @@ mod tests {
     fn white_space_around_a_secret_or_in_its_file_is_removed() {
         let folder = test_support::private_folder("secret").unwrap();
         let path = folder.path().join("key");
-        std::fs::write(&path, "\t two words \r\n\n").unwrap();
+        std::fs::write(&path, "\u{feff}\t two words \r\n\n").unwrap();
         for value in [
             " two words\n".to_owned(),
             format!("file:{}\n", path.display()),

@@ -37,7 +37,7 @@ pub enum RelaySetting {
 }
 
 /// Relay settings.
-#[derive(Debug, Clone, Args)]
+#[derive(Clone, Args)]
 #[command(next_help_heading = "Relay")]
 pub struct RelayArgs {
     /// PostgreSQL URL of the outbox's database, with a role that may use replication. Only
@@ -71,6 +71,13 @@ pub struct RelayArgs {
     /// event is marked as failed. Failures during a broker outage do not count.
     #[arg(long, env, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
     pub relay_max_attempts: u32,
+}
+
+/// Leaves the fields out, because the URL has a password.
+impl std::fmt::Debug for RelayArgs {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RelayArgs").finish_non_exhaustive()
+    }
 }
 
 impl RelayArgs {

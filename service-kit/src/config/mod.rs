@@ -162,3 +162,26 @@ fn one_line(usage_error: &str) -> String {
     let what = what.join(" ").trim_start_matches("error: ").to_owned();
     tips.fold(what, |line, tip| format!("{line}; {tip}"))
 }
+
+#[tokio::test]
+async fn no_debug_form_shows_a_password() {
+    #[derive(Debug, clap::Parser)]
+    struct Config {
+        #[command(flatten)]
+        service: ServiceConfig,
+    }
+    let config = <Config as clap::Parser>::parse_from([
+        "service",
+        "--database-url=postgres://user:hunter2@127.0.0.1:1/db",
+        "--replication-url=postgres://user:hunter2@127.0.0.1:1/db",
+        "--nats-url=nats://user:hunter2@127.0.0.1:1",
+    ]);
+    let service = &config.service;
+    let database = crate::Database::new(service, "test").unwrap();
+    let broker = service.broker.connect("test").await.unwrap();
+    let args = (&service.database, &service.relaying, &service.broker);
+
+    let text = format!("{config:?} {args:?} {database:?} {broker:?}");
+
+    assert!(!text.contains("hunter2"), "{text}");
+}

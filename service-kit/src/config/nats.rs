@@ -25,7 +25,7 @@ const UNSUPPORTED: [(&str, &str); 4] = [
 ];
 
 /// How to connect to NATS.
-#[derive(Debug, Clone, Args)]
+#[derive(Clone, Args)]
 #[command(next_help_heading = "Broker")]
 pub struct BrokerArgs {
     /// URLs of the NATS servers, separated by commas [default: nats://127.0.0.1:4222].
@@ -73,6 +73,13 @@ pub struct BrokerArgs {
     /// its own.
     #[arg(long, env, global = true)]
     nats_inbox_prefix: Option<String>,
+}
+
+/// Leaves the fields out, because several are secrets.
+impl std::fmt::Debug for BrokerArgs {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("BrokerArgs").finish_non_exhaustive()
+    }
 }
 
 impl BrokerArgs {

@@ -59,7 +59,7 @@ const TRANSACTION_TIMEOUTS: [&str; 3] = [
 ];
 
 /// Connection options and session settings.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct ConnectionSettings {
     setting: String,
     url: String,
@@ -67,6 +67,13 @@ pub struct ConnectionSettings {
     options: PgConnectOptions,
     settings: Vec<Setting>,
     lock_timeout: Duration,
+}
+
+/// Leaves the fields out, because the URL and the options have the password.
+impl std::fmt::Debug for ConnectionSettings {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ConnectionSettings").finish_non_exhaustive()
+    }
 }
 
 impl ConnectionSettings {

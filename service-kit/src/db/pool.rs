@@ -35,7 +35,7 @@ const LIBRARY_PLANS: [(&str, &str); 2] = [("random_page_cost", "1.1"), ("jit", "
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The database.
-#[derive(Debug, Clone, Args)]
+#[derive(Clone, Args)]
 #[command(next_help_heading = "Database")]
 pub struct DatabaseArgs {
     /// URL of the service's PostgreSQL database, either direct or through a pooler. The tables are
@@ -52,6 +52,13 @@ pub struct DatabaseArgs {
     /// need the connections.
     #[arg(long, env, default_value = "10s", value_parser = duration)]
     pub database_lock_timeout: Duration,
+}
+
+/// Leaves the fields out, because the URL has the password.
+impl std::fmt::Debug for DatabaseArgs {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("DatabaseArgs").finish_non_exhaustive()
+    }
 }
 
 /// The two lazy pools of a service.
