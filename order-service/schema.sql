@@ -81,10 +81,15 @@ CREATE TRIGGER refuse_change_without_event BEFORE UPDATE ON orders
 FOR EACH ROW WHEN (NEW.version = OLD.version) EXECUTE FUNCTION refuse_change_without_event();
 
 -- A new version proves nothing by itself, because a command can forget its `append`. So at the commit,
--- this trigger looks each new version up in the outbox.
-CREATE CONSTRAINT TRIGGER orders_versions_have_events AFTER INSERT OR UPDATE OF version ON orders
+-- these triggers look each new version up in the outbox.
+CREATE CONSTRAINT TRIGGER orders_rows_have_events AFTER INSERT ON orders
 DEFERRABLE INITIALLY DEFERRED FOR EACH ROW
 WHEN (current_setting('orders.allow_change_without_event', true) IS DISTINCT FROM 'on')
+EXECUTE FUNCTION outbox_require_events('order');
+
+CREATE CONSTRAINT TRIGGER orders_versions_have_events AFTER UPDATE ON orders
+DEFERRABLE INITIALLY DEFERRED FOR EACH ROW
+WHEN (NEW.version <> OLD.version AND current_setting('orders.allow_change_without_event', true) IS DISTINCT FROM 'on')
 EXECUTE FUNCTION outbox_require_events('order');
 
 -- The first request with each Idempotency-Key. The key commits together with its order, so a client

@@ -201,22 +201,30 @@ $$;
 -- a table with the columns `id` and `version`, and pass the aggregate's type. The trigger must be
 -- deferred, because the library inserts a transaction's events just before its commit:
 --
---     CREATE CONSTRAINT TRIGGER versions_have_events AFTER INSERT OR UPDATE OF version ON orders
+--     CREATE CONSTRAINT TRIGGER rows_have_events AFTER INSERT ON orders
 --     INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION outbox_require_events('order');
+--     CREATE CONSTRAINT TRIGGER versions_have_events AFTER UPDATE ON orders INITIALLY DEFERRED
+--     FOR EACH ROW WHEN (NEW.version <> OLD.version) EXECUTE FUNCTION outbox_require_events('order');
+--
+-- `UPDATE OF version` would miss a version that another trigger has raised. The function has its owner's
+-- rights, because PostgreSQL 18 runs it under the role that has changed the row.
 CREATE FUNCTION outbox_require_events() RETURNS trigger
-LANGUAGE plpgsql SET enable_seqscan = off SET jit = off SET search_path = public AS $$
+LANGUAGE plpgsql SECURITY DEFINER SET enable_seqscan = off SET jit = off SET search_path = public, pg_temp AS $$
 DECLARE
+    -- A cast could run a function of the table's owner with our rights, which `format` cannot.
+    key         text   := format('%s', NEW.id);
+    new_version bigint := nullif(format('%s', NEW.version), '');
     -- An inserted row has no OLD.
-    old_version bigint := coalesce(OLD.version, 0);
+    old_version bigint := coalesce(nullif(format('%s', OLD.version), ''), '0');
 BEGIN
-    IF NEW.version - old_version <> (
+    IF new_version - old_version <> (
         SELECT count(*) FROM outbox_events
-        WHERE aggregate_type = TG_ARGV[0] AND aggregate_id = NEW.id::text COLLATE "C"
-          AND aggregate_sequence > old_version AND aggregate_sequence <= NEW.version
+        WHERE aggregate_type = TG_ARGV[0] AND aggregate_id = key
+          AND aggregate_sequence > old_version AND aggregate_sequence <= new_version
     ) THEN
         RAISE restrict_violation USING
             MESSAGE = format('%s %s goes from version %s to %s, but that change has no event',
-                             TG_ARGV[0], NEW.id, old_version, NEW.version),
+                             TG_ARGV[0], key, old_version, new_version),
             HINT = 'Append one event for each new version, in the same transaction.';
     END IF;
     RETURN NULL;

@@ -71,10 +71,15 @@ WHEN (NEW.status <> OLD.status AND NEW.version = OLD.version
 EXECUTE FUNCTION parcels_change_with_events();
 
 -- A new version proves nothing by itself, because code can raise it and append no event. Consumers
--- would then wait for that event for ever. So this trigger looks each new version up in the outbox.
-CREATE CONSTRAINT TRIGGER parcels_versions_have_events AFTER INSERT OR UPDATE OF version ON parcels
+-- would then wait for that event for ever. So these triggers look each new version up in the outbox.
+CREATE CONSTRAINT TRIGGER parcels_rows_have_events AFTER INSERT ON parcels
 DEFERRABLE INITIALLY DEFERRED FOR EACH ROW
 WHEN (current_setting('parcels.allow_change_without_event', true) IS DISTINCT FROM 'on')
+EXECUTE FUNCTION outbox_require_events('parcel');
+
+CREATE CONSTRAINT TRIGGER parcels_versions_have_events AFTER UPDATE ON parcels
+DEFERRABLE INITIALLY DEFERRED FOR EACH ROW
+WHEN (NEW.version <> OLD.version AND current_setting('parcels.allow_change_without_event', true) IS DISTINCT FROM 'on')
 EXECUTE FUNCTION outbox_require_events('parcel');
 
 -- Tells the audit to compare this table with the outbox, so that the audit finds a version without

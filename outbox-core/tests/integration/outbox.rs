@@ -456,6 +456,29 @@ async fn a_key_may_have_any_collation() {
 }
 
 #[tokio::test]
+async fn the_schemas_triggers_see_a_version_from_a_trigger_under_any_role() {
+    let db = TestOutbox::new().await.db;
+    let schema = include_str!("../../schema.sql").lines();
+    let example = schema.skip_while(|line| !line.contains("TRIGGER rows_have_events"));
+    let example = String::from_iter(example.take(4).map(|line| &line[2..]));
+    let orders = "
+        CREATE TABLE orders AS SELECT 42 AS id, 0 AS version, '' AS note;
+        GRANT ALL ON orders TO pg_monitor;
+        CREATE FUNCTION raise() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.version := OLD.version + 1; RETURN NEW; END';
+        CREATE TRIGGER raise BEFORE UPDATE ON orders FOR EACH ROW EXECUTE FUNCTION raise();";
+    run(&db, &format!("{orders}{example}")).await;
+    // The last statement makes every version of PostgreSQL run the trigger under the role.
+    let change =
+        "SET LOCAL ROLE pg_monitor; UPDATE orders SET note = 'new'; SET CONSTRAINTS ALL IMMEDIATE";
+
+    let error = sqlx::raw_sql(change).execute(&db).await.unwrap_err();
+
+    assert!(error.to_string().contains("has no event"), "{error}");
+    let append = "SELECT outbox_append('order', '42', 1, 'Changed', '{}')";
+    run(&db, &format!("{append}; {change}")).await;
+}
+
+#[tokio::test]
 async fn no_debug_form_shows_a_payload_or_a_foreign_header() {
     let fixture = TestOutbox::new().await;
     let event = ThingHappened(json!({"token": "secret"}));

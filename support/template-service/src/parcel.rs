@@ -175,7 +175,7 @@ pub(crate) async fn probe(outbox: outbox_core::Outbox) -> Result<(), outbox_core
 ///
 /// The database also refuses a new version without its event. If other code must raise the version,
 /// or if your table has no version column, use `Transaction::append_next`, which assigns the sequence
-/// for you. Then drop the trigger `parcels_versions_have_events`, and adapt
+/// for you. Then drop the triggers that call `outbox_require_events`, and adapt
 /// `parcels_change_with_events`, which takes a new version for the sign of an event.
 pub async fn record<E: outbox_core::DomainEvent + serde::Serialize>(
     tx: &mut Transaction,
