@@ -1,7 +1,7 @@
 //! The checks that a database must pass before the library uses it.
 
-use sqlx::PgPool;
 use sqlx::migrate::MigrateError;
+use sqlx::{AssertSqlSafe, PgPool};
 
 use crate::config::ConfigError;
 use crate::db::pooler;
@@ -51,6 +51,9 @@ pub async fn preflight(db: &PgPool, stream: Option<&StreamSpec>) -> Result<(), S
     if let Some(problem) = problem {
         return refuse(&problem);
     }
+    if let Some(problem) = find_hidden_table(db).await? {
+        return refuse(&problem);
+    }
     let (has_outbox, is_durable): (bool, bool) = sqlx::query_as(STATE).fetch_one(db).await?;
     if let Some(stream) = stream
         && has_outbox
@@ -70,6 +73,44 @@ pub async fn preflight(db: &PgPool, stream: Option<&StreamSpec>) -> Result<(), S
     }
     Ok(())
 }
+
+/// sqlx looks for its record of migrations only in the first schema, so on this pool it may have run the
+/// application's migrations again. Another application can have a table of the same name too, so only a
+/// migration that both schemas have recorded proves that.
+async fn find_hidden_table(db: &PgPool) -> sqlx::Result<Option<String>> {
+    let hidden: Vec<(String, String, String)> = sqlx::query_as(HIDDEN_TABLES).fetch_all(db).await?;
+    for (first, later, table) in hidden {
+        let in_both = format!(
+            "SELECT FROM {first}._sqlx_migrations JOIN {later}._sqlx_migrations USING (version, checksum)"
+        );
+        if sqlx::query(AssertSqlSafe(in_both))
+            .fetch_optional(db)
+            .await?
+            .is_some()
+        {
+            return Ok(Some(format!(
+                "the table {first}.{table} hides {later}.{table}, because your own migrations have run again in \
+                 {first}. Run them without this search_path, as \"Keep the tables in a schema of their own\" in \
+                 outbox-core/README.md shows. Then rename the copies and {first}._sqlx_migrations, and move any \
+                 new rows to your real tables"
+            )));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the first schema, a later one and a table that both have, as quoted names. A schema with an
+/// outbox of its own belongs to another service.
+const HIDDEN_TABLES: &str = "
+    SELECT copy.relnamespace::regnamespace::text, hidden.relnamespace::regnamespace::text, min(quote_ident(relname))
+    FROM pg_class copy JOIN pg_class hidden USING (relname, relkind)
+    JOIN pg_namespace ON pg_namespace.oid = hidden.relnamespace
+    WHERE copy.relnamespace = to_regnamespace(quote_ident(current_schema()))
+      AND nspname = ANY ((current_schemas(false))[2:]) AND relkind IN ('r', 'p') AND relname <> '_sqlx_migrations'
+      AND NOT EXISTS (SELECT FROM pg_class WHERE relnamespace = hidden.relnamespace AND relname = '_outbox_migrations')
+      AND (SELECT count(*) FROM pg_class WHERE relnamespace IN (copy.relnamespace, hidden.relnamespace)
+           AND relname = '_sqlx_migrations' AND has_table_privilege(oid, 'SELECT')) = 2
+    GROUP BY 1, 2";
 
 const STATE: &str =
     "SELECT to_regclass('outbox_source') IS NOT NULL, current_setting('fsync') = 'on'";

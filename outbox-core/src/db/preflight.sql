@@ -24,20 +24,6 @@ SELECT coalesce(
             OR pg_get_userbyid(relowner) = current_user
                AND (SELECT source FROM pg_settings WHERE name = 'search_path') NOT IN ('client', 'session'))
      LIMIT 1),
-    -- sqlx looks for its record of migrations only in the first schema, so on this pool it has run the
-    -- application's migrations again. A schema with an outbox of its own belongs to another service.
-    (SELECT format('the table %1$s.%2$I hides %3$s.%2$I, because your own migrations have run again in %1$s. Run them '
-                   'without this search_path, as "Keep the tables in a schema of their own" in outbox-core/README.md '
-                   'shows. Then move any new rows to your real tables, and drop the copies and %1$s._sqlx_migrations',
-                   copy.relnamespace::regnamespace, relname, hidden.relnamespace::regnamespace)
-     FROM pg_class copy JOIN pg_class hidden USING (relname, relkind)
-     JOIN pg_namespace ON pg_namespace.oid = hidden.relnamespace
-     WHERE copy.relnamespace = to_regnamespace(quote_ident(current_schema()))
-       AND nspname = ANY ((current_schemas(false))[2:]) AND relkind IN ('r', 'p') AND relname <> '_sqlx_migrations'
-       AND ARRAY(SELECT relname::text FROM pg_class WHERE relnamespace = hidden.relnamespace
-                 AND relname IN ('_sqlx_migrations', '_outbox_migrations')) = '{_sqlx_migrations}'
-       AND to_regclass(quote_ident(current_schema()) || '._sqlx_migrations') IS NOT NULL
-     LIMIT 1),
     -- Without the record of the library's migrations, such a table belongs to the application.
     (SELECT format('the library needs the name %s for a table of its own: rename yours, or follow "Keep the tables in a '
                    'schema of their own" in outbox-core/README.md. Do not just change search_path, because your own '

@@ -69,6 +69,22 @@ async fn an_application_that_migrates_on_the_librarys_pool_does_not_start() -> a
     let error = outbox_core::migrate(&db).await.unwrap_err().to_string();
     let cause = "outbox.accounts hides public.accounts";
     assert!(error.contains(cause), "{error}");
-    run(&db, "DROP TABLE outbox.accounts, outbox._sqlx_migrations").await;
+    let rename = "ALTER TABLE outbox.accounts RENAME TO copied_accounts;
+                  ALTER TABLE outbox._sqlx_migrations RENAME TO copied_migrations";
+    run(&db, rename).await;
+    Ok(outbox_core::migrate(&db).await?)
+}
+
+#[tokio::test]
+async fn another_application_may_have_a_table_of_the_same_name() -> anyhow::Result<()> {
+    let url = new_database("shared").await?;
+    let folder = private_folder("migrations")?;
+    let path = folder.path().join("1_orders.sql");
+    std::fs::write(&path, "CREATE TABLE orders (theirs int)")?;
+    let db = connect(&url, &Migrator::new(folder.path()).await?).await?;
+
+    std::fs::write(&path, "CREATE TABLE orders (ours int)")?;
+    Migrator::new(folder.path()).await?.run(&db).await?;
+
     Ok(outbox_core::migrate(&db).await?)
 }
