@@ -76,7 +76,7 @@ pub enum OrderError {
     NotFound,
     #[error(transparent)]
     CannotCancel(#[from] CancelError),
-    #[error("the Idempotency-Key was used for another request")]
+    #[error("the Idempotency-Key was used for another request; choose a new key for each order")]
     KeyMismatch,
     #[error("the Idempotency-Key has expired just now; a retry places a new order")]
     KeyExpired,

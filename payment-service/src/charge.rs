@@ -123,11 +123,9 @@ impl ChargeHandler {
             return Ok(None);
         }
         let result = gateway.look_up(&intent.query()).await;
-        // If a shop's first key is mistyped, the intent would name a charge that no account knows, and
-        // `guard` would take the right key for another account.
-        if result == Err(GatewayError::WrongKey)
-            && !store::has_real_charge(&self.settlement.db).await?
-        {
+        // If a shop's first URL or key is mistyped, the intent would name a charge that no account knows,
+        // and `guard` would take the right settings for another account.
+        if result.is_err() && !store::may_have_real_charge(&self.settlement.db).await? {
             self.intents.withdraw(intent).await?;
         }
         result.map_err(GatewayError::retry)

@@ -88,7 +88,13 @@ impl Settlement {
         // A failed look-up leads to a retry even after the deadline, because the customer may have
         // paid in time.
         let gateway = &self.guard.account().await?.gateway;
-        let charge = gateway.look_up(&query).await.map_err(GatewayError::retry)?;
+        let charge = match gateway.look_up(&query).await {
+            // An operator has taken this money over, so nobody would end the retries.
+            Err(error) if payment.written_off_at.is_some() => {
+                return Ok(Report::Expired(error.to_string()));
+            }
+            result => result.map_err(GatewayError::retry)?,
+        };
         let unknown = "the gateway does not know the charge".to_owned();
         Ok(match charge {
             Some(charge) => self.settle(payment, charge).await?,

@@ -4,6 +4,7 @@
 //! together with the payment's events. A function that takes the pool commits at once. The handlers
 //! use the pool to record a refund request before they call the gateway.
 
+use outbox_core::{EventContext, Outbox};
 use sqlx::postgres::PgQueryResult;
 use sqlx::{PgConnection, PgPool};
 use uuid::Uuid;
@@ -224,11 +225,13 @@ pub async fn find_by_charge(db: &PgPool, charge_id: &str) -> sqlx::Result<Option
     }
 }
 
-/// Returns true if any payment has a charge at another gateway than the sandbox.
-pub async fn has_real_charge(db: &PgPool) -> sqlx::Result<bool> {
-    sqlx::query_scalar!(
+/// Returns true if any payment has a charge at another gateway than the sandbox, or if a restore has
+/// lost payments that are not back yet.
+pub async fn may_have_real_charge(db: &PgPool) -> Result<bool, outbox_core::Error> {
+    let context = EventContext::new("look-up");
+    let mut tx = Outbox::new(db.clone()).begin_new(&context).await?;
+    let has_charge = sqlx::query_scalar!(
         r#"SELECT EXISTS (SELECT FROM payments WHERE charge_id NOT LIKE 'sandbox-%') AS "exists!""#
-    )
-    .fetch_one(db)
-    .await
+    );
+    Ok(has_charge.fetch_one(&mut *tx).await? || tx.has_lost_changes().await?)
 }

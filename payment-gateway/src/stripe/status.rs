@@ -58,11 +58,16 @@ fn sum_of(refunds: &[Refund], statuses: &[&str]) -> i64 {
 }
 
 /// A resolution does not count here, because Stripe may list its money as a refund too. And a dispute
-/// alone can be a little larger than its charge, because of the exchange rate.
+/// alone can be a tenth larger than its charge, because of the exchange rate.
 fn returned_beyond(amount: i64, refunds: &[Refund], disputes: &[Dispute]) -> i64 {
     let lost = disputes.iter().filter(|dispute| dispute.status == "lost");
     let lost: i64 = lost.map(|dispute| dispute.amount).sum();
-    (lost.min(amount) + sum_of(refunds, &["succeeded"]) - amount).max(0)
+    let lost = if 10 * lost <= 11 * amount {
+        lost.min(amount)
+    } else {
+        lost
+    };
+    (lost + sum_of(refunds, &["succeeded"]) - amount).max(0)
 }
 
 /// Only the whole amount counts. A charge of 100 euros of which somebody has refunded 30 is still
@@ -109,4 +114,15 @@ fn blocks_refund(dispute: &Dispute) -> bool {
         "won" | "lost" | "warning_closed" | "prevented"
     );
     !is_closed && !dispute.is_charge_refundable
+}
+
+#[test]
+fn a_second_lost_dispute_is_overpaid_but_an_exchange_rate_is_not() {
+    let lost = |amount: i64| {
+        let dispute =
+            serde_json::json!({"amount": amount, "status": "lost", "is_charge_refundable": false});
+        serde_json::from_value(dispute).unwrap()
+    };
+    assert_eq!(returned_beyond(500, &[], &[lost(550)]), 0);
+    assert_eq!(returned_beyond(500, &[], &[lost(500), lost(500)]), 500);
 }

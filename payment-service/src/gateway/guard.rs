@@ -23,7 +23,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use outbox_core::telemetry::error_chain;
 use outbox_core::{HandlerError, with_db_timeout};
-use payment_gateway::{ChargeQuery, Gateway, GatewayConfig, Instrumented, SANDBOX};
+use payment_gateway::{ChargeQuery, Gateway, GatewayConfig, GatewayError, Instrumented, SANDBOX};
 use service_kit::{AppState, StartError, WRONG_SETTINGS};
 use sqlx::{PgConnection, PgExecutor, PgPool};
 use time::OffsetDateTime;
@@ -57,6 +57,8 @@ pub enum Refusal {
          `payment-service confirm-move`"
     )]
     OtherAccount,
+    #[error("the gateway responds with 401, so nothing is charged. Correct GATEWAY_API_KEY")]
+    WrongKey,
     /// The gateway has given no answer, which says nothing about the account.
     #[error("cannot tell yet whether the gateway has this database's charges: {0}")]
     Unanswered(String),
@@ -154,10 +156,17 @@ impl Account {
             }
         }
         // If the only charge keeps failing, waiting would never end, and `confirm-move` would wait too.
-        // The answer for a made-up charge then shows that the gateway works, but has no proof.
-        if errors.len() == 1 && missing == 0 {
+        // The answer for a made-up charge then shows that the gateway works, but has no proof. Without
+        // any charge to ask for, that answer is what shows a wrong key.
+        if errors.len() <= 1 && missing == 0 {
             let made_up = ChargeQuery::recorded(Uuid::now_v7(), Some("none"));
-            missing += usize::from(self.gateway.look_up(&made_up).await.is_ok());
+            match self.gateway.look_up(&made_up).await {
+                Ok(_) => missing += 1,
+                Err(error) => errors.extend((error == GatewayError::WrongKey).then_some(error)),
+            }
+        }
+        if errors.contains(&GatewayError::WrongKey) {
+            return Err(Refusal::WrongKey);
         }
         if errors.len() > missing {
             return Err(Refusal::Unanswered(errors[0].to_string()));
@@ -350,7 +359,7 @@ impl Guard {
             health.set_warning(COMPONENT, self.unchecked().gateway.warning());
             let result = self.check(db).await;
             match &result {
-                Err(refusal @ (Refusal::Sandbox | Refusal::OtherAccount)) => {
+                Err(refusal @ (Refusal::Sandbox | Refusal::OtherAccount | Refusal::WrongKey)) => {
                     if !is_refused {
                         tracing::error!("{refusal}");
                     }

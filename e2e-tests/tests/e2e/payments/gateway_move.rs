@@ -7,7 +7,7 @@ use test_support::outboxctl::{CtlOutput, capture};
 use test_support::processes::run_to_end;
 use test_support::requests::try_send;
 use test_support::rows::run;
-use test_support::{Postgres, await_rows, eventually, http_client, private_folder};
+use test_support::{Postgres, await_rows, eventually, free_port, http_client, private_folder};
 use uuid::Uuid;
 
 use super::money::pair;
@@ -248,6 +248,53 @@ async fn a_first_key_that_is_corrected_after_the_deadline_needs_no_operator() {
     let _corrected = start(&pair, &with_key("right")).await;
 
     paid(&pair).await;
+}
+
+#[tokio::test]
+async fn the_orders_of_a_wrong_first_url_are_paid_although_the_database_has_restarted() {
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    let pair = Pair::start().await;
+    paid(&pair).await;
+    stop(&pair.payments[0]).await;
+    let order = pair.place(100, "EUR").await.id;
+    run(&pair.payments_db, RESTART_DATABASE).await;
+    let wrong_port = format!("http://127.0.0.1:{}", free_port());
+    let wrong = start(&pair, &[(URL, &wrong_port)]).await;
+    await_waiting(&pair, order, "no connection").await;
+    stop(&wrong).await;
+
+    let _corrected = start(&pair, &[(URL, gateway.url())]).await;
+
+    pair.await_status(order, "paid").await;
+}
+
+#[tokio::test]
+async fn a_mistyped_later_key_keeps_its_instance_unready_and_cannot_be_confirmed() {
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    let pair = pair(&gateway).payment_setting("GATEWAY_API_KEY", "right");
+    let gateway = gateway.with_api_key("right");
+    let pair = pair.start().await;
+    paid(&pair).await;
+    let settings = [
+        ("DATABASE_URL", &*pair.payments_url),
+        (URL, gateway.url()),
+        ("GATEWAY_API_KEY", "rihgt"),
+    ];
+
+    let mistyped = start(&pair, &settings).await;
+
+    await_readiness(&mistyped, 503, "Correct GATEWAY_API_KEY").await;
+    // Right after a move, there is no charge to ask for.
+    for moved_at in ["NULL", "now()"] {
+        run(
+            &pair.payments_db,
+            &format!("UPDATE accepted_gateways SET moved_at = {moved_at}"),
+        )
+        .await;
+        let output =
+            capture(run_to_end("payment-service", &["confirm-move", "--yes"], &settings).await);
+        assert!(output.code == 1 && output.err.contains("401"), "{output:?}");
+    }
 }
 
 #[tokio::test]

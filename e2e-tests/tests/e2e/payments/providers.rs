@@ -14,6 +14,7 @@ use super::money::audit_charges;
 use crate::support::WAIT_TIMEOUT;
 use crate::support::orders::paid;
 use crate::support::outboxctl::payments_ctl;
+use crate::support::write_off::write_off;
 
 const FOREVER: Duration = Duration::from_hours(1);
 
@@ -491,4 +492,25 @@ async fn only_an_operator_learns_that_a_card_is_reported_stolen() {
         );
         await_rows(&pair.payments_db, &stored, &[&format!("{code},{public}")]).await;
     }
+}
+
+#[tokio::test]
+async fn a_write_off_ends_the_look_ups_that_keep_failing() {
+    let gateway = MockGateway::start(|call| match call.is_refund() {
+        true => Reply::Rejected("card_closed"),
+        false => Reply::Done,
+    });
+    let gateway = gateway.await;
+    gateway.forbid_look_ups();
+    let pair = pair(&gateway).start().await;
+    let order = paid(&pair).await.id;
+    pair.cancel(order).await;
+    let parked = "SELECT event_type FROM parked_events WHERE failures > 0";
+    await_rows(&pair.payments_db, parked, &["CheckPayment"]).await;
+
+    write_off(&pair, pair.payment_of(order).await.unwrap().id).await;
+
+    let left =
+        "SELECT event_type FROM parked_events UNION ALL SELECT event_type FROM inbox_timeouts";
+    await_rows(&pair.payments_db, left, &[]).await;
 }
