@@ -61,16 +61,13 @@ impl Config {
     /// `PAYMENT_GATEWAY_URL` is not set. It has no default, because the sandbox would mark real
     /// orders as paid.
     pub fn gateway(&self) -> Result<GatewayConfig, StartError> {
-        let Some(url) = self
-            .payment_gateway_url
-            .clone()
-            .filter(|url| !url.is_empty())
-        else {
+        let url = self.payment_gateway_url.as_deref().unwrap_or_default();
+        if url.is_empty() {
             let problem =
                 "is required: the URL of your gateway, or `sandbox` for one that moves no money";
             return Err(StartError::setting("PAYMENT_GATEWAY_URL", problem));
-        };
-        let mut config = GatewayConfig::new(&url, self.gateway_api_key.as_deref());
+        }
+        let mut config = GatewayConfig::new(url, self.gateway_api_key.as_deref());
         config.webhook_secret = self.gateway_webhook_secret.clone();
         config.timeout = self.gateway_timeout;
         Ok(config)

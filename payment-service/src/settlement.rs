@@ -70,13 +70,9 @@ impl ExternalHandler<CheckPayment> for Settlement {
         report: &Option<Report>,
     ) -> Result<(), HandlerError> {
         let Some(report) = report else { return Ok(()) };
-        self.store(
-            tx,
-            &timeout.envelope.context,
-            timeout.data.payment_id,
-            report,
-        )
-        .await
+        let context = &timeout.envelope.context;
+        let payment_id = timeout.data.payment_id;
+        self.store(tx, context, payment_id, report).await
     }
 }
 

@@ -78,7 +78,7 @@ impl Operator {
             }
             crate::db::migrate::check_migrations(&self.db, &crate::db::migrate::migrations())
                 .await?;
-            let has_outbox =
+            let has_outbox: bool =
                 sqlx::query_scalar("SELECT to_regclass('outbox_deliveries') IS NOT NULL")
                     .fetch_one(&self.db)
                     .await?;

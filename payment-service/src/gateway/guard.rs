@@ -140,10 +140,8 @@ impl Account {
         // So we ask for all at once, and the errors count only if they outnumber the missing charges.
         let look_up = async |charge: &KnownCharge| {
             let query = ChargeQuery::recorded(charge.payment_id, charge.charge_id.as_deref());
-            (
-                charge.charge_id.is_some(),
-                self.gateway.look_up(&query).await,
-            )
+            let answer = self.gateway.look_up(&query).await;
+            (charge.charge_id.is_some(), answer)
         };
         let mut answers: FuturesUnordered<_> = history.charges.iter().map(look_up).collect();
         let mut missing = 0;
