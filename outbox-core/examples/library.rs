@@ -23,13 +23,8 @@ async fn place_order(outbox: &Outbox, id: &str) -> Result<()> {
     if insert.execute(&mut *tx).await?.rows_affected() == 0 {
         return Ok(()); // a repeated request changes nothing, so it has no event
     }
-    tx.append(
-        id,
-        1,
-        &OrderCreated {
-            order_id: id.to_owned(),
-        },
-    )?;
+    let order_id = id.to_owned();
+    tx.append(id, 1, &OrderCreated { order_id })?;
     Ok(tx.commit().await?)
 }
 
