@@ -1,5 +1,4 @@
-//! The handlers that apply the events of payment-service to orders. The way of a payment's event
-//! ends here.
+//! The handlers that apply the events of payment-service to orders. A payment's events end here.
 //!
 //! No handler checks for duplicates, because the library's consumer calls a handler only for the
 //! next event of each payment, and records the event in the handler's transaction `tx`. A handler

@@ -1,7 +1,7 @@
 //! The traits that an application implements to act on events, and the errors of those traits.
 //!
-//! A handler is the last stop on the way of an event. Before the consumer calls a handler, the
-//! consumer has dropped duplicates and put the events of each aggregate in order.
+//! Events end in a handler. Before the consumer calls one, it has dropped duplicates and put the
+//! events of each aggregate in order.
 
 use std::any::Any;
 use std::error::Error;

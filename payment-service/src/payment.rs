@@ -23,7 +23,7 @@ pub const EXPIRED: &str = "expired";
 pub const CAME_BACK: &str = "the money has come back, from a refund or after a bank's new decision";
 
 /// The decline codes that the API and the events show as `generic_decline`. These codes would tell
-/// a thief that the card has been reported, so Stripe asks merchants to hide them:
+/// an attacker that the card has been reported, so Stripe asks merchants to hide them:
 /// <https://docs.stripe.com/declines/codes>. Only the table `payments` has the true code.
 const HIDDEN_REASONS: [&str; 4] = [
     "fraudulent",

@@ -22,8 +22,8 @@ use crate::http::server::{Limits, serve};
 use crate::start::StartError;
 use crate::telemetry::metrics::{BUILD_INFO, TASK_UP, handle, upkeep_loop};
 
-/// More than the requests that a service lets work or wait, with the default pool. A stranger
-/// can make each connection hold about 350 kB, because a head and a body of 64 KiB each also take
+/// More than the requests that a service lets work or wait, with the default pool. An unauthenticated
+/// client can make each connection hold about 350 kB, because a head and a body of 64 KiB each also take
 /// buffers to read them. This many connections then fit into the 512 MiB of the Kubernetes example.
 const MAX_API_CONNECTIONS: usize = 1_024;
 

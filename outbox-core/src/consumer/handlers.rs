@@ -173,8 +173,10 @@ impl Handlers {
     /// handler, or a trigger, default or policy of its tables, uses any of these:
     ///
     /// - `SET LOCAL`, `set_config` or `SET CONSTRAINTS`.
-    /// - A deferred trigger or constraint. It runs at the commit, and so sees what the last event
-    ///   has left behind.
+    /// - A deferred trigger or constraint that depends on a setting, or on rows that a later event of
+    ///   the transaction changes. It runs at the commit, and so sees what the last event has left
+    ///   behind. A trigger with `outbox_require_events` is safe, because the events that it looks up
+    ///   never change.
     /// - A temporary table with `ON COMMIT`.
     /// - `now()` or the transaction's id, as a way to tell two events apart.
     /// - `NOTIFY` for each event, because PostgreSQL sends the equal notifications of one

@@ -1,9 +1,8 @@
 //! The consumer: applies each event of a stream once, in the order of its aggregate.
 //!
-//! The consumer is the last stop on the way of an event. The producer's relay has published the
-//! event to the broker, and the consumer now runs your handler for the event. The broker may
-//! deliver a message twice or out of order, so the consumer keeps an *inbox*: tables in your
-//! database that say which events have taken effect.
+//! Events end here. The producer's relay has published an event to the broker, and the consumer now
+//! runs your handler for it. The broker may deliver a message twice or out of order, so the consumer
+//! keeps an *inbox*: tables in your database that say which events have taken effect.
 //!
 //! Each message gets a separate task. A task waits in line only behind the previous event of the
 //! same aggregate, as in the key ordering of Confluent's Parallel Consumer. For example, event 2 of

@@ -1,6 +1,6 @@
-//! Environment variables as deployment tools write them: empty, or with a line end.
+//! Environment variables as deployment tools write them: empty, or with a newline.
 //!
-//! `echo "$KEY" | base64` puts a line end into a Kubernetes secret. The program would start, and
+//! `echo "$KEY" | base64` puts a newline into a Kubernetes secret. The program would start, and
 //! every request with that key in a header would then fail. So a setting that is text is trimmed.
 //! Any other setting with white space around it is refused, because clap lets us wrap only a parser
 //! whose type we know.

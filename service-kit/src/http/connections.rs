@@ -1,12 +1,13 @@
-//! Limits the number of open connections of a listener, and so the memory that strangers can use.
+//! Limits the number of open connections of a listener, and so the memory that unauthenticated clients
+//! can use.
 //!
 //! Each connection can make the server hold a head and a body of 64 KiB each. Without a limit, a
 //! client that opens enough connections gets the process killed. If the server simply refused new
 //! connections at the limit, a client could lock everybody else out with idle ones. So the server
 //! accepts the new connection, and closes the one that has gone longest without a response.
 //!
-//! The server spares a connection whose request a route is working on, because otherwise a stranger
-//! could cut other clients' requests off just by connecting.
+//! The server spares a connection whose request a route is working on, because otherwise an
+//! unauthenticated client could cut other clients' requests off just by connecting.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, IoSlice};
@@ -68,8 +69,8 @@ impl Queue {
     /// Closes the oldest connection that waits for its client.
     ///
     /// Only the older half of the connections is searched, and if routes work on all of those, the
-    /// oldest closes after all. Otherwise a stranger with many slow requests would have each new
-    /// connection closed before its client could send anything.
+    /// oldest closes after all. Otherwise an unauthenticated client with many slow requests would have
+    /// each new connection closed before its client could send anything.
     fn close_one(&mut self) {
         let mut older = self.by_ticket.iter().take(self.by_ticket.len() / 2 + 1);
         let ticket = older

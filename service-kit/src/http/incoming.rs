@@ -2,7 +2,7 @@
 //!
 //! Without this module:
 //!
-//! 1. A stranger sends a body of 60 KiB, one byte to a packet, which is within every limit.
+//! 1. An unauthenticated client sends a body of 60 KiB, one byte to a packet, which is within every limit.
 //! 2. hyper hands each byte on as a frame, which is a slice of a read buffer of several KiB.
 //! 3. An extractor collects the frames, and so keeps all those buffers. A few dozen such requests
 //!    hold a gigabyte.

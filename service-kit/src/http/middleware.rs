@@ -85,9 +85,9 @@ pub fn with_middleware(
 
 /// Adds `Cache-Control: no-store`, unless the route has chosen otherwise or the response is the same
 /// for everybody. A cache with a default lifetime would otherwise give Alice's `GET /orders` to the
-/// next stranger, and would show an order as pending long after it is paid.
+/// next unauthenticated client, and would show an order as pending long after it is paid.
 async fn forbid_caching(request: Request, next: Next) -> Response {
-    // A public route may tell a caller with a token more than it tells a stranger.
+    // A public route may tell a caller with a token more than it tells an unauthenticated client.
     let is_for_everybody = request.extensions().get::<PublicRoute>().is_some()
         && !request.headers().contains_key(header::AUTHORIZATION);
     let mut response = next.run(request).await;

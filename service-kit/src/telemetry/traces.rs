@@ -56,7 +56,7 @@ fn read_variable(name: &str) -> Option<String> {
 }
 
 /// The SDK reads the variables for sampling and batching itself, and takes its default for a value
-/// that ends in a line end. It does trim the headers.
+/// that ends in a newline. It does trim the headers.
 fn check_variables() -> Result<(), StartError> {
     for (variable, _) in std::env::vars_os() {
         let name = variable.to_string_lossy();

@@ -20,7 +20,7 @@ pub struct RawMessage {
     pub payload: Vec<u8>,
 }
 
-/// Tokens of a subject. A space or a line end would end the subject.
+/// Tokens of a subject. A space or a newline would end the subject.
 const TOKENS: [&[u8]; 10] = [
     b"x\0y",
     b"\0",

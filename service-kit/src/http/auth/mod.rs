@@ -22,8 +22,8 @@ use super::problem::Problem;
 /// Extracts the authenticated caller.
 ///
 /// A request without a valid token has no caller, so this extractor responds with 401 even on a
-/// [public route](crate::Service::with_public_routes). To serve strangers too, extract an
-/// `Option<Caller>` there, which is `None` only for a request without the header `Authorization`.
+/// [public route](crate::Service::with_public_routes). To serve unauthenticated clients too, extract
+/// an `Option<Caller>` there, which is `None` only for a request without the header `Authorization`.
 /// A token that is invalid still gets 401, and one that needs an unreachable issuer gets 503.
 /// Without `OIDC_ISSUER`, as under `cargo dev` and in a scenario, `Option<Caller>` is always `Some`.
 #[derive(Clone)]
@@ -105,7 +105,8 @@ impl<S: Send + Sync> OptionalFromRequestParts<S> for Caller {
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Option<Self>, Response> {
         // If a token that we cannot verify gave `None` too, a member whose token has just expired
-        // would pass for a stranger, and the route would store that member's data without an owner.
+        // would pass for an unauthenticated client, and the route would store that member's data
+        // without an owner.
         if !parts.headers.contains_key(AUTHORIZATION) {
             return Ok(parts.extensions.get().cloned());
         }
@@ -138,7 +139,8 @@ pub async fn authenticate(
         Ok(caller) => {
             extensions.insert(caller);
         }
-        // A stranger gets no caller at all, because a caller without an id may access everything.
+        // An unauthenticated client gets no caller at all, because a caller without an id may access
+        // everything.
         Err(problem) if extensions.get::<PublicRoute>().is_some() => {
             extensions.insert(Unverified(problem));
         }
