@@ -56,8 +56,8 @@ const GROUP_LIMITS: [(&str, Duration); 3] = [
 /// With a handle from [`Outbox::for_requests`], such as that of service-kit, a request does not wait
 /// on its connection. It rolls back if it waits 25 to 100 ms for a lock, and your function runs again
 /// after a pause, until the handle's lock timeout has passed. While many requests wait, further ones
-/// give up after three seconds. With any other handle, a request that runs alone waits like any
-/// transaction.
+/// give up if none has got its lock for three seconds. With any other handle, a request that runs alone
+/// waits like any transaction.
 ///
 /// Keep the database's error as the `source` of yours, so that the library can recognise an outage
 /// and a lock timeout.

@@ -3,13 +3,17 @@
 //! Such a request can be repeated. So it rolls back after a short wait, which also releases the locks
 //! that it has, and tries again later.
 
+use std::pin::pin;
+use std::sync::Mutex;
 use std::time::Duration;
 
+use futures::FutureExt;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::config::Backoff;
+use crate::util::sync::lock;
 
 const BACKOFF: Backoff = Backoff {
     base: Duration::from_millis(25),
@@ -29,8 +33,8 @@ const PATIENT_RETRIES: u32 = 2;
 /// counts towards the server's limit of requests in flight, so it must leave room for others.
 const PLACES_PER_CONNECTION: usize = 4;
 
-/// How long a request without such a place keeps trying. That is enough for a burst to get through a
-/// busy row.
+/// A request without such a place gives up if no retry has got its lock for this long. A burst at a busy
+/// row thus gets through, even if it takes longer as a whole.
 const SHORT_WAIT: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
@@ -39,6 +43,8 @@ pub(super) struct LockRetries {
     places: Semaphore,
     /// Retries may use a quarter of the connections, so that first attempts always find room.
     turns: Semaphore,
+    /// When a retry last ended in another way than with a lock timeout.
+    progress_at: Mutex<Instant>,
 }
 
 impl LockRetries {
@@ -47,6 +53,7 @@ impl LockRetries {
             timeout,
             places: Semaphore::new(PLACES_PER_CONNECTION * connections),
             turns: Semaphore::new(connections.div_ceil(4)),
+            progress_at: Mutex::new(Instant::now()),
         }
     }
 
@@ -75,27 +82,44 @@ impl Waiter<'_> {
     /// Ends an attempt that has met a lock, and waits until the next may begin. Returns the lock
     /// timeout of that attempt, or fails if the request's time is over.
     pub async fn wait_for_turn(&mut self) -> Result<Duration, Elapsed> {
-        let LockRetries {
-            timeout,
-            places,
-            turns,
-        } = self.retries;
+        let retries = self.retries;
         self.turn = None;
         self.failures += 1;
-        self.place = self.place.take().or_else(|| places.try_acquire().ok());
-        let limit = match self.place {
-            Some(_) => *timeout,
-            None => SHORT_WAIT.min(*timeout),
+        self.place = self
+            .place
+            .take()
+            .or_else(|| retries.places.try_acquire().ok());
+        let pause = sleep(BACKOFF.delay(self.failures));
+        let mut turn = pin!(pause.then(|()| retries.turns.acquire()));
+        self.turn = loop {
+            match timeout_at(self.deadline(), &mut turn).await {
+                Ok(turn) => break turn.ok(),
+                Err(elapsed) if self.deadline() <= Instant::now() => return Err(elapsed),
+                Err(_) => {}
+            }
         };
-        let turn = async {
-            sleep(BACKOFF.delay(self.failures)).await;
-            turns.acquire().await.ok()
-        };
-        self.turn = timeout_at(self.started_at + limit, turn).await?;
         Ok(if self.failures <= PATIENT_RETRIES {
             PATIENT_ATTEMPT
         } else {
             BRIEF_ATTEMPT
         })
+    }
+
+    fn deadline(&self) -> Instant {
+        let end = self.started_at + self.retries.timeout;
+        let progress_at = self.started_at.max(*lock(&self.retries.progress_at));
+        match self.place {
+            Some(_) => end,
+            None => end.min(progress_at + SHORT_WAIT),
+        }
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        // A request that has met the lock again has given its turn back.
+        if self.turn.is_some() {
+            *lock(&self.retries.progress_at) = Instant::now();
+        }
     }
 }

@@ -299,6 +299,24 @@ async fn a_request_gives_up_after_the_lock_timeout_or_if_too_many_wait() {
 }
 
 #[tokio::test]
+#[ignore = "long drill"]
+async fn requests_that_take_turns_at_a_busy_row_all_get_it_however_many_wait() {
+    let db = database().await;
+    let hold = "CREATE FUNCTION hold() RETURNS trigger LANGUAGE plpgsql
+                AS 'BEGIN LOCK releases; PERFORM pg_sleep(0.1); RETURN NULL; END';
+                CREATE TRIGGER hold AFTER INSERT ON things FOR EACH ROW EXECUTE FUNCTION hold()";
+    run(&db, hold).await;
+    // Eight connections have 32 places, and the other requests need more than three seconds.
+    let things = Things::for_requests(&db, 8, Duration::from_mins(10));
+    let names = Vec::from_iter((0..80).map(|number| &*number.to_string().leak()));
+
+    let results = things.submit_all(&names).await;
+
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+    await_rows(&db, "SELECT count(*) FROM things", &["80"]).await;
+}
+
+#[tokio::test]
 async fn a_request_that_meets_a_lock_after_its_commit_is_not_repeated() {
     let db = database().await;
     let things = Things::for_requests(&db, 2, Duration::from_mins(10));
