@@ -74,7 +74,8 @@ impl Problem {
 
     /// 500, or 503 if the database is the cause and not the content of the request.
     pub fn internal(error: &(dyn Error + 'static)) -> Self {
-        let class = DbErrorClass::of(error).filter(|class| *class != DbErrorClass::Data);
+        let class = DbErrorClass::of(error)
+            .filter(|class| *class != DbErrorClass::Data && !is_raised_by_a_rule(error));
         let (status, detail) = match class {
             None => (
                 StatusCode::INTERNAL_SERVER_ERROR,
@@ -84,6 +85,10 @@ impl Problem {
                 StatusCode::SERVICE_UNAVAILABLE,
                 "the service is recovering its data and cannot make this change yet; retry later"
                     .to_owned(),
+            ),
+            Some(DbErrorClass::Contention) => (
+                StatusCode::SERVICE_UNAVAILABLE,
+                format!("the data that this request needs is busy; {OUTCOME_UNKNOWN}"),
             ),
             Some(_) => (
                 StatusCode::SERVICE_UNAVAILABLE,
@@ -100,6 +105,13 @@ impl Problem {
             ..Self::new(status, detail)
         }
     }
+}
+
+/// Returns true for a plain `RAISE` in a trigger or a function, which a retry would meet again.
+fn is_raised_by_a_rule(error: &(dyn Error + 'static)) -> bool {
+    std::iter::successors(Some(error), |error| (*error).source())
+        .filter_map(|error| error.downcast_ref::<sqlx::Error>()?.as_database_error())
+        .any(|error| error.code().as_deref() == Some("P0001"))
 }
 
 impl From<sqlx::Error> for Problem {

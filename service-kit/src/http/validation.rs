@@ -78,7 +78,21 @@ fn describe(error: &serde_path_to_error::Error<serde_json::Error>) -> (String, S
     if message.contains(", expected struct ") {
         return (path, NOT_AN_OBJECT.to_owned());
     }
-    (path, message.to_owned())
+    // Nor does that of a Rust number.
+    let message = match message.rsplit_once(", expected ") {
+        Some((found, "i64" | "i32" | "i16" | "i8" | "u64" | "u32" | "u16" | "u8" | "usize")) => {
+            let is_integer = found.starts_with("invalid value: integer");
+            let hint = if is_integer {
+                "which is out of range"
+            } else {
+                "expected an integer"
+            };
+            format!("{found}, {hint}")
+        }
+        Some((found, "f64" | "f32")) => format!("{found}, expected a number"),
+        _ => message.to_owned(),
+    };
+    (path, message)
 }
 
 /// Writes a path as garde and `serde_path_to_error` do, for example `beds[1].width_cm`.

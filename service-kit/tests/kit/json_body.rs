@@ -66,12 +66,17 @@ async fn a_valid_body_reaches_the_handler() {
 async fn a_wrong_type_is_named() {
     assert_errors(
         json!({"price_cents": "13900"}),
-        json!({"price_cents": "invalid type: string \"13900\", expected i64"}),
+        json!({"price_cents": "invalid type: string \"13900\", expected an integer"}),
     )
     .await;
     assert_errors(
         json!({"price_cents": 1, "beds": [{"width_cm": 90}, {"width_cm": null}]}),
-        json!({"beds[1].width_cm": "invalid type: null, expected u16"}),
+        json!({"beds[1].width_cm": "invalid type: null, expected an integer"}),
+    )
+    .await;
+    assert_errors(
+        json!({"price_cents": 1, "beds": [{"width_cm": -1}]}),
+        json!({"beds[0].width_cm": "invalid value: integer `-1`, which is out of range"}),
     )
     .await;
 }

@@ -113,7 +113,7 @@ const STOCK_AND_CREDIT: &str = "
     CREATE FUNCTION rules() RETURNS trigger LANGUAGE plpgsql AS $$
     BEGIN
         UPDATE stock SET units = units - 1 WHERE units > 0;
-        IF NOT FOUND THEN RAISE check_violation; END IF;
+        IF NOT FOUND THEN RAISE 'sold out'; END IF;
         UPDATE credit SET used = used + NEW.amount WHERE customer_id = NEW.customer_id;
         RETURN NULL;
     END $$;

@@ -1,4 +1,5 @@
-//! An OpenID Connect issuer and its cached keys (JWKS).
+//! An OpenID Connect issuer and its cached keys (JWKS). The cache is our own, because readiness depends
+//! on its state, and an unauthenticated client must not be able to flood the issuer through it.
 
 use std::num::NonZeroU32;
 use std::sync::Arc;
