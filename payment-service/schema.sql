@@ -36,7 +36,7 @@ CREATE TABLE charge_intents (
     -- In minor units of the currency, so 12500 with EUR is 125 euros.
     amount             bigint      NOT NULL,
     currency           text        NOT NULL,
-    -- When the order was placed. PAYMENT_DEADLINE counts from this time.
+    -- When the order was placed. PAYMENT_DEADLINE counts from this time, which every row has.
     ordered_at         timestamptz,
 
     -- When the first attempt began, and when the latest did.
@@ -64,10 +64,6 @@ CREATE TABLE charge_intents (
     -- These three columns are one fact, the *write-off*, and `payment-service write-off` sets them
     -- together: two times, and the text 'written off'. An operator has taken over returning the
     -- money, so the charge must not pay for the order, and the service neither refunds nor reports it.
-    --
-    -- No present code writes a row with only `abandoned_at`, so the diagram leaves that state out. If a
-    -- database still has such a row, its charge must not pay for the order either, but the service
-    -- reports the charge, and owes the refund.
     abandoned_at       timestamptz,
     closed_at          timestamptz,
     last_error         text,
@@ -186,7 +182,7 @@ LANGUAGE plpgsql SET enable_seqscan = off SET jit = off AS $$
 BEGIN
     RETURN QUERY
     DELETE FROM charge_intents AS intent WHERE payment_id = id
-    RETURNING intent.charge_id, abandoned_at IS NOT NULL, CASE WHEN last_error IS NOT NULL THEN closed_at END;
+    RETURNING intent.charge_id, abandoned_at IS NOT NULL, closed_at;
 END $$;
 
 -- An INSERT can check only in its own snapshot that the order has no payment. Without this trigger:
@@ -239,7 +235,7 @@ LANGUAGE sql STABLE AS $$
            format('charge %s of %s minor units of %s for order %s has no payment and is not refunded: its event became a dead letter',
                   payment_id, amount, currency, order_id)
     FROM charge_intents
-    WHERE closed_at IS NULL AND (is_dead_letter OR abandoned_at IS NOT NULL)
+    WHERE closed_at IS NULL AND is_dead_letter
     UNION ALL
     SELECT id,
            format('payment %s of %s minor units of %s for order %s is not refunded: %s', id, amount, currency, order_id,
@@ -280,7 +276,8 @@ CREATE FUNCTION outboxctl_aggregates()
 RETURNS TABLE (table_name text, aggregate_type text, each_event_once boolean, unique_column text)
 LANGUAGE sql AS $$ VALUES ('payments', 'payment', true, 'order_id') $$;
 
--- Returns what the gateway has done for these events, as steps for the web UI's timeline. A payment
+-- Returns what the gateway has done for these events, as steps for a timeline, and for the
+-- preview of a discard. A payment
 -- has the id of the event that asked for it, so the function finds the payments by these ids.
 CREATE FUNCTION outboxctl_timeline(event_ids uuid[])
 RETURNS TABLE (event_id uuid, at timestamptz, actor text, description text)
@@ -297,11 +294,14 @@ LANGUAGE sql STABLE AS $$
     FROM payments
     WHERE id = ANY (event_ids) AND status IN ('refund_pending', 'refunded')
     UNION ALL
-    SELECT payment_id, coalesce(abandoned_at, requested_at), 'payment gateway',
-           CASE WHEN abandoned_at IS NULL THEN 'asked for the money, no answer yet'
-                ELSE 'may hold money without a payment, not refunded: ' || coalesce(last_error, 'no outcome yet') END
+    SELECT payment_id, requested_at, 'payment gateway',
+           'was asked for the money, and no result is stored: the customer may have been charged'
     FROM charge_intents
-    WHERE payment_id = ANY (event_ids) AND closed_at IS NULL
+    WHERE payment_id = ANY (event_ids)
+    UNION ALL
+    SELECT id, written_off_at, 'payment gateway', 'the charge is written off: an operator has taken over returning the money'
+    FROM (SELECT id, written_off_at FROM payments UNION ALL SELECT payment_id, closed_at FROM charge_intents) AS charges
+    WHERE id = ANY (event_ids) AND written_off_at IS NOT NULL
 $$;
 
 -- Keeps an operator from cancelling or discarding a CheckPayment, without which a pending charge or

@@ -81,7 +81,7 @@ pub async fn insert(
           AND limit_lock_wait()
         ORDER BY payment_id
         ON CONFLICT (payment_id) DO UPDATE
-        SET is_repeat = true, requested_at = now(), ordered_at = coalesce(intent.ordered_at, excluded.ordered_at)
+        SET is_repeat = true, requested_at = now()
         RETURNING payment_id, is_repeat, charge_id, abandoned_at IS NOT NULL AS "is_written_off!",
                   ordered_at AS "ordered_at!", requested_at
         "#,

@@ -172,7 +172,7 @@ pub async fn lock(tx: &mut PgConnection, id: Uuid) -> sqlx::Result<Payment> {
         r#"
         SELECT id, order_id, customer_id, status AS "status: Status", (amount, currency) AS "amount!: Money",
                charge_id, reason, refund_requested_at, refund_error, disputed_at, written_off_at, version,
-               coalesce(ordered_at, created_at) AS "ordered_at!", created_at, updated_at, now() AS "read_at!"
+               ordered_at AS "ordered_at!", created_at, updated_at, now() AS "read_at!"
         FROM payments
         WHERE id = $1
         FOR UPDATE
@@ -189,7 +189,7 @@ pub async fn find(db: &PgPool, id: Uuid) -> sqlx::Result<Option<Payment>> {
         r#"
         SELECT id, order_id, customer_id, status AS "status: Status", (amount, currency) AS "amount!: Money",
                charge_id, reason, refund_requested_at, refund_error, disputed_at, written_off_at, version,
-               coalesce(ordered_at, created_at) AS "ordered_at!", created_at, updated_at, now() AS "read_at!"
+               ordered_at AS "ordered_at!", created_at, updated_at, now() AS "read_at!"
         FROM payments
         WHERE id = $1
         "#,
@@ -205,7 +205,7 @@ pub async fn find_by_order(db: &PgPool, order_id: Uuid) -> sqlx::Result<Option<P
         r#"
         SELECT id, order_id, customer_id, status AS "status: Status", (amount, currency) AS "amount!: Money",
                charge_id, reason, refund_requested_at, refund_error, disputed_at, written_off_at, version,
-               coalesce(ordered_at, created_at) AS "ordered_at!", created_at, updated_at, now() AS "read_at!"
+               ordered_at AS "ordered_at!", created_at, updated_at, now() AS "read_at!"
         FROM payments
         WHERE order_id = $1
         "#,

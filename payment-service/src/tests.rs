@@ -1,6 +1,7 @@
 //! The handlers against a database and the sandbox, without a broker.
 
 mod groups;
+mod upgrade;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -247,8 +247,7 @@ impl History {
         .fetch_one(&mut *db)
         .await?;
         // An intent without an id may hold money only at a real gateway that does not prepare its
-        // charges. If no gateway is on record, `$2` is NULL. The intent then counts unless it looks
-        // like an ordinary call in flight: a first attempt, in a database that has payments.
+        // charges. If no gateway is on record, it may have been such a one.
         let charges = sqlx::query_as!(
             KnownCharge,
             r#"
@@ -260,8 +259,7 @@ impl History {
             WHERE created_at >= coalesce($1::timestamptz, '-infinity')
             UNION ALL (
                 SELECT payment_id, charge_id FROM charge_intents
-                WHERE closed_at IS NULL
-                  AND (charge_id IS NOT NULL OR coalesce($2, is_repeat OR NOT EXISTS (SELECT FROM payments)))
+                WHERE closed_at IS NULL AND (charge_id IS NOT NULL OR coalesce($2, true))
                 ORDER BY created_at LIMIT 10
             )
             "#,

@@ -49,7 +49,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_mins(2);
 #[derive(Debug, clap::Args)]
 pub struct Options {
     /// How many days back to compare charges and payments, such as `7` or `7d`. The default is
-    /// above 30 days, because a bank can send a refund back for that long.
+    /// above 30 days, because a bank can send a refund back for that long. The flag is `--since`.
     #[arg(long, env = "AUDIT_SINCE", default_value = "35d", value_name = "DAYS", value_parser = days)]
     since: Duration,
     /// Print JSON.
@@ -188,10 +188,8 @@ impl<'a> Audit<'a> {
             SELECT payments.charge_id AS "charge_id?", status AS "status?: Status",
                    amount AS "amount?", currency AS "currency?",
                    coalesce(refund_requested_at IS NOT NULL, false) AS "wants_refund!",
-                   coalesce(updated_at >= $2 OR written_off_at IS NOT NULL, false) OR EXISTS (
-                       SELECT FROM charge_intents
-                       WHERE payment_id = listed.id AND (closed_at IS NULL OR closed_at >= $2 OR last_error IS NOT NULL)
-                   ) AS "is_skipped!"
+                   coalesce(updated_at >= $2 OR written_off_at IS NOT NULL, false)
+                       OR EXISTS (SELECT FROM charge_intents WHERE payment_id = listed.id) AS "is_skipped!"
             FROM unnest($1::uuid[]) WITH ORDINALITY AS listed (id, position)
             LEFT JOIN payments ON payments.id = listed.id
             ORDER BY position
@@ -331,7 +329,8 @@ fn holds_money(charge: &ChargeStatus) -> bool {
     charge.may_hold_money() && *charge != ChargeStatus::Prepared
 }
 
-/// Repeats a failed request, because one 429 among hundreds of pages must not end the audit.
+/// Repeats a failed request, because one 429 among hundreds of pages must not end the audit. A crate
+/// for retries would be no shorter, because the gateway can ask for its own wait.
 async fn with_retries<T, F: Future<Output = Result<T, GatewayError>>>(
     first_delay: Duration,
     request: impl Fn() -> F,

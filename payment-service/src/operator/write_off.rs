@@ -130,7 +130,7 @@ async fn lock_intent(tx: &mut PgConnection, id: Uuid) -> sqlx::Result<Option<Rec
         Record,
         r#"
         SELECT order_id, amount, currency, charge_id,
-               closed_at IS NOT NULL AND last_error IS NOT NULL AS "is_written_off!",
+               closed_at IS NOT NULL AS "is_written_off!",
                false AS "may_pay_order!"
         FROM charge_intents
         WHERE payment_id = $1
@@ -163,7 +163,7 @@ pub async fn write_intents_off(tx: &mut PgConnection, payment_ids: &[Uuid]) -> s
     sqlx::query!(
         r#"
         UPDATE charge_intents
-        SET abandoned_at = coalesce(abandoned_at, now()), closed_at = now(), last_error = 'written off'
+        SET abandoned_at = now(), closed_at = now(), last_error = 'written off'
         WHERE payment_id = ANY ($1) AND closed_at IS NULL
         "#,
         payment_ids,
