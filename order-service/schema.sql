@@ -71,7 +71,7 @@ BEGIN
         RAISE restrict_violation USING
             MESSAGE = format('this change of order %s has no event, so no money would follow it. '
                              'To cancel and refund an order, run: order-service cancel', OLD.id),
-            HINT = 'After a loss of data, or in a migration, see "Correct an order by hand" in docs/runbook.md.';
+            HINT = 'After a loss of data, or in a migration, see docs/rare/correct-order.md.';
     END IF;
     RETURN NEW;
 END $$;
