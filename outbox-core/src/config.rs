@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use crate::util::duration::format_duration;
+
 const fn seconds(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
@@ -345,8 +347,8 @@ fn at_least(
     Err(ConfigError {
         message: format!(
             "{field} is {}, which is shorter than {other} ({})",
-            text(value),
-            text(bound)
+            format_duration(value),
+            format_duration(bound)
         ),
         fields: vec![field, other],
     })
@@ -364,19 +366,11 @@ fn longer_than(
     Err(ConfigError {
         message: format!(
             "{field} is {}, which is not longer than {other} ({})",
-            text(value),
-            text(bound)
+            format_duration(value),
+            format_duration(bound)
         ),
         fields: vec![field, other],
     })
-}
-
-fn text(duration: Duration) -> String {
-    if duration == Duration::MAX {
-        "for ever".to_owned()
-    } else {
-        humantime::format_duration(duration).to_string()
-    }
 }
 
 #[cfg(test)]

@@ -2,9 +2,12 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use outbox_core::admin::{self, InboxEvent, Operator, OperatorError, Unhandled};
+use outbox_core::admin::{
+    self, InboxEvent, InboxFilter, InboxTable, Operator, OperatorError, Selection, Unhandled,
+};
 
 use crate::format::{events, shell_word};
+use crate::output::optional;
 
 /// Returns a line for each missing handler that one of `listed` waits for.
 pub async fn missing_handlers(
@@ -30,28 +33,109 @@ pub fn missing_handler(unhandled: &Unhandled) -> String {
         event_version,
         ..
     } = unhandled;
-    let waiting = format!(
-        "no running release of {consumer} handles {event_type} in version {event_version}, which holds up {}",
-        events(unhandled.events)
-    );
+    format!(
+        "no running release of {consumer} handles {event_type} in version {event_version}, which holds up {}: {}",
+        events(unhandled.events),
+        cure(unhandled, "")
+    )
+}
+
+/// Says what to do about a missing handler. `place` stands before the command, if there is one.
+pub fn cure(unhandled: &Unhandled, place: &str) -> String {
     if unhandled.has_other_version {
-        return format!("{waiting}: deploy a handler for that version");
+        return "deploy a handler for that version".to_owned();
     }
-    let cure = if unhandled.is_subject_filter() {
+    let choice = if unhandled.is_subject_filter() {
         "deploy a release with this subject filter, or retire the filter"
     } else {
         "deploy a handler, or skip the type for good"
     };
     format!(
-        "{waiting}: {cure}: outboxctl ignore {} --subscription {}",
-        shell_word(event_type),
-        shell_word(consumer)
+        "{choice}{place}: outboxctl ignore {} --subscription {}",
+        shell_word(&unhandled.event_type),
+        shell_word(&unhandled.consumer)
     )
+}
+
+/// Returns the reason of an event, and explains it if it is only the database's word.
+pub fn reason(event: &InboxEvent) -> &str {
+    match &*event.reason {
+        "gap" => "gap: it waits for an earlier event of its aggregate",
+        "ready" => "ready: it waits for its first attempt",
+        other => other,
+    }
+}
+
+/// Returns the dead letter or the parked event that holds up the first of `listed` which waits for an
+/// earlier event. Returns `None` if none waits, or if the earlier event has not arrived.
+pub async fn earlier_event(
+    operator: &Operator,
+    listed: impl IntoIterator<Item = &InboxEvent>,
+) -> Result<Option<(InboxTable, InboxEvent)>, OperatorError> {
+    let waits = |event: &&InboxEvent| !event.can_retry && event.next_attempt_at.is_none();
+    let Some(event) = listed.into_iter().find(waits) else {
+        return Ok(None);
+    };
+    let filter = InboxFilter {
+        selection: Selection {
+            aggregate: Some(aggregate(event)),
+            ..Selection::default()
+        },
+        subscription: Some(event.consumer.clone()),
+        limit: Some(1),
+        ..InboxFilter::default()
+    };
+    for table in [InboxTable::DeadLetters, InboxTable::Parked] {
+        let first = admin::inbox_events(operator, table, &filter).await?.pop();
+        if let Some(first) = first.filter(|it| it.aggregate_sequence < event.aggregate_sequence) {
+            return Ok(Some((table, first)));
+        }
+    }
+    Ok(None)
+}
+
+/// Such as `order/42`.
+fn aggregate(event: &InboxEvent) -> String {
+    let [kind, key] = [&event.published_aggregate_type, &event.aggregate_id].map(optional);
+    format!("{kind}/{key}")
+}
+
+/// Returns what an operator must know about a discard of these events.
+pub async fn cost_of_discard(
+    operator: &Operator,
+    discarded: &[InboxEvent],
+) -> Result<Vec<String>, OperatorError> {
+    let calls = earlier_calls(operator, discarded).await?;
+    Ok(lost_effects(discarded).into_iter().chain(calls).collect())
+}
+
+/// Returns a warning if a third party has been called for any of these events, because no discard
+/// undoes that call.
+async fn earlier_calls(
+    operator: &Operator,
+    discarded: &[InboxEvent],
+) -> Result<Option<String>, OperatorError> {
+    let ids = Vec::from_iter(discarded.iter().filter_map(|event| event.event_id));
+    let steps = admin::external_steps(operator, &ids).await?;
+    let called: HashSet<_> = steps.iter().map(|step| Some(step.event_id)).collect();
+    let Some(first) = discarded.iter().find(|it| called.contains(&it.event_id)) else {
+        return Ok(None);
+    };
+    let own = steps
+        .iter()
+        .filter(|it| Some(it.event_id) == first.event_id);
+    let own = Vec::from_iter(own.map(|it| format!("{}: {}", it.actor, it.description)));
+    Ok(Some(format!(
+        "A discard undoes no call to a third party, and there are such calls for {}. For {}, {}.",
+        events(called.len() as i64),
+        aggregate(first),
+        own.join("; ")
+    )))
 }
 
 /// Says what a discard of these events leaves undone, and names each type with its first aggregate,
 /// even if a table ends before them. Returns `None` if all are malformed, and so could never have had an effect.
-pub fn cost_of_discard(discarded: &[InboxEvent]) -> Option<String> {
+fn lost_effects(discarded: &[InboxEvent]) -> Option<String> {
     let mut by_type = BTreeMap::new();
     for event in discarded {
         if let (Some(name), Some(kind), Some(key)) = (

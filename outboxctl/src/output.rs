@@ -85,6 +85,10 @@ impl Output {
         self.wrap(Style::new(), "", text);
     }
 
+    pub fn hint(&mut self, text: Option<String>) {
+        text.into_iter().for_each(|text| self.line(text));
+    }
+
     pub fn heading(&mut self, text: impl Display) {
         self.wrap(BOLD, "", text);
     }

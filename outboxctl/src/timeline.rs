@@ -6,7 +6,7 @@ use std::time::Duration;
 use outbox_core::Broker;
 use outbox_core::admin::{
     self, EventAction, EventRow, InboxState, InboxTable, Operator, OperatorError, ServiceHistory,
-    Subject,
+    Subject, Unhandled,
 };
 use outbox_core::telemetry::error_chain;
 use serde::Serialize;
@@ -14,6 +14,8 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::time::timeout;
 use uuid::Uuid;
+
+use crate::advice::cure;
 
 /// Where a step happened. The order sorts steps with equal times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
@@ -65,6 +67,8 @@ pub enum Remedy {
         id: Uuid,
         subscription: String,
     },
+    /// A sentence, for a step that the web UI cannot take.
+    Advice(String),
 }
 
 /// The stored rows and messages, and the steps that they imply.
@@ -130,6 +134,7 @@ impl Timeline {
         broker_timeout: Duration,
     ) -> Result<Self, OperatorError> {
         let mut timeline = Self::default();
+        let mut unhandled = Vec::new();
         for operator in operators {
             let history = admin::history(operator, subject)
                 .await
@@ -161,6 +166,10 @@ impl Timeline {
                     .unwrap_or(Err(OperatorError::TimedOut(broker_timeout)))
                     .err()
                     .map(|error| error_chain(&error));
+            }
+            if history.inbox.iter().any(|it| it.unhandled_type.is_some()) {
+                let missing = admin::unhandled(operator).await;
+                unhandled.extend(missing.map_err(|error| operator.context(error))?);
             }
             timeline.databases.push(history);
         }
@@ -200,7 +209,7 @@ impl Timeline {
                 history
                     .inbox
                     .iter()
-                    .filter_map(|record| inbox_wait(record, service)),
+                    .filter_map(|record| inbox_wait(record, service, &unhandled)),
             );
         }
         timeline
@@ -349,7 +358,7 @@ fn lost_wait(event: &EventRow, service: &str) -> Wait {
     }
 }
 
-fn inbox_wait(record: &InboxState, service: &str) -> Option<Wait> {
+fn inbox_wait(record: &InboxState, service: &str, unhandled: &[Unhandled]) -> Option<Wait> {
     let InboxState { consumer, .. } = record;
     let (place, cause, retry) = match (record.dead_letter_id, &record.waits_for) {
         (Some(id), _) => (
@@ -358,12 +367,23 @@ fn inbox_wait(record: &InboxState, service: &str) -> Option<Wait> {
             Some((InboxTable::DeadLetters, id)),
         ),
         (None, Some(cause)) => {
-            // A retry only brings the next attempt forward, so it cannot help an event without one.
-            let id = record.event_id.filter(|_| record.next_attempt_at.is_some());
+            let id = record.event_id.filter(|_| record.can_retry);
             ("parked", &**cause, id.map(|id| (InboxTable::Parked, id)))
         }
         (None, None) => return None,
     };
+    let retry = retry.map(|(table, id)| Remedy::Retry {
+        table,
+        id,
+        subscription: consumer.clone(),
+    });
+    let is_needed = |it: &&Unhandled| {
+        it.consumer == *consumer && record.unhandled_type.as_ref() == Some(&it.event_type)
+    };
+    let advice = unhandled.iter().find(is_needed).map(|missing| {
+        let cure = cure(missing, &format!(" with the database of {service}"));
+        Remedy::Advice(format!("To repair it, {cure}"))
+    });
     let detail = record.reason.as_deref().unwrap_or_default();
     Some(Wait {
         service: service.to_owned(),
@@ -374,11 +394,7 @@ fn inbox_wait(record: &InboxState, service: &str) -> Option<Wait> {
             .to_owned(),
         reason: format!("is {place} in {consumer}, and waits for {cause} ({detail})"),
         next_attempt_at: record.next_attempt_at.clone(),
-        remedy: retry.map(|(table, id)| Remedy::Retry {
-            table,
-            id,
-            subscription: consumer.clone(),
-        }),
+        remedy: retry.or(advice),
     })
 }
 

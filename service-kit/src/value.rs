@@ -3,7 +3,13 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use jiff::{Span, SpanRelativeTo, Unit};
+
 use crate::start::StartError;
+
+/// 365.25 days and 30.44 days. jiff gives a year or a month no length without a date.
+const YEAR: Duration = Duration::from_secs(31_557_600);
+const MONTH: Duration = Duration::from_secs(2_630_016);
 
 /// Reads `250ms`, `30s`, `7d`. Refuses zero, because no setting can use it.
 pub fn duration(text: &str) -> Result<Duration, String> {
@@ -15,7 +21,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
 }
 
 pub fn duration_or_zero(text: &str) -> Result<Duration, String> {
-    // humantime reads `5M` as five months, but whoever writes it usually means minutes.
+    // Some tools read `5M` as five months, but whoever writes it usually means minutes.
     if text
         .split(|c: char| !c.is_alphabetic())
         .any(|unit| unit == "M")
@@ -26,12 +32,30 @@ pub fn duration_or_zero(text: &str) -> Result<Duration, String> {
             "write {minutes} for minutes, or {months} for months"
         ));
     }
-    let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    // humantime's year has 365.25 days.
-    if duration > Duration::from_hours(36_525 * 24) {
-        return Err("must be at most 100 years".to_owned());
+    if text == "0" {
+        return Ok(Duration::ZERO);
     }
+    // jiff itself would refuse `1.5d` and `30s 1m`, so it gets only the unit of each part.
+    let characters = Vec::from_iter(text.split_whitespace().flat_map(str::chars));
+    let parts = characters.chunk_by(|a, b| !a.is_alphabetic() || b.is_alphabetic());
+    let duration = parts
+        .map(|part| number_and_unit(&String::from_iter(part)))
+        .reduce(|sum, part| sum?.checked_add(part?))
+        .flatten()
+        .ok_or("must be a number with a unit, such as 250ms, 30s, 5m, 2h or 7d")?;
+    (duration <= 100 * YEAR).ok_or("must be at most 100 years")?;
     Ok(duration)
+}
+
+fn number_and_unit(text: &str) -> Option<Duration> {
+    let (number, unit) = text.split_at(text.find(char::is_alphabetic)?);
+    let unit: Span = format!("1{unit}").parse().ok()?;
+    let seconds = match (unit.get_years(), unit.get_months()) {
+        (1, _) => YEAR.as_secs_f64(),
+        (_, 1) => MONTH.as_secs_f64(),
+        _ => (unit.total((Unit::Second, SpanRelativeTo::days_are_24_hours()))).ok()?,
+    };
+    Duration::try_from_secs_f64(number.parse::<f64>().ok()? * seconds).ok()
 }
 
 /// Reads the address of a listener.
@@ -66,11 +90,32 @@ mod tests {
 
     #[test]
     fn durations_are_written_with_their_unit() {
-        assert_eq!(duration("250ms"), Ok(Duration::from_millis(250)));
-        assert_eq!(duration("30s"), Ok(Duration::from_secs(30)));
-        assert_eq!(duration("7d"), Ok(Duration::from_secs(7 * 86_400)));
-        assert!(duration("100years").is_ok());
-        for wrong in ["", "7", "0s", "-1s", "soon", "100years 1s", "9999999999d"] {
+        for (text, milliseconds) in [
+            ("250ms", 250),
+            ("0.3s", 300),
+            (" 30 secs ", 30_000),
+            ("30s 1m", 90_000),
+            ("1h30m", 5_400_000),
+            ("1.5d", 129_600_000),
+            ("2weeks", 1_209_600_000),
+            ("2000µs", 2),
+            ("1month", 2_630_016_000),
+            ("100years", 3_155_760_000_000),
+        ] {
+            assert_eq!(duration(text), Ok(Duration::from_millis(milliseconds)));
+        }
+        assert_eq!(duration_or_zero("0"), Ok(Duration::ZERO));
+        for wrong in [
+            "",
+            "7",
+            "0s",
+            "-1s",
+            "1h 5",
+            "2h ago",
+            "soon",
+            "100years 1s",
+            "9999999999d",
+        ] {
             assert!(duration(wrong).is_err(), "{wrong}");
         }
     }

@@ -82,7 +82,7 @@ pub enum OperatorError {
     #[error("{0}")]
     Refused(String),
     /// A server stopped responding.
-    #[error("timed out after {}", humantime::format_duration(*.0))]
+    #[error("timed out after {}", super::format_duration(*.0))]
     TimedOut(Duration),
 }
 

@@ -67,6 +67,11 @@ pub struct InboxState {
     pub waits_for: Option<String>,
     /// `None` unless the event is parked, and only waits for this time.
     pub next_attempt_at: Option<String>,
+    /// As in an [`InboxEvent`](super::InboxEvent).
+    #[serde(skip)]
+    pub can_retry: bool,
+    #[serde(skip)]
+    pub unhandled_type: Option<String>,
 }
 
 /// The last sequence of another service's aggregate that took effect.
@@ -260,7 +265,7 @@ SELECT consumer, event_id, NULL AS event_type, aggregate_id, aggregate_sequence,
        'processed' AS state,
        to_json(processed_at) #>> '{}' AS at,
        CASE WHEN is_skipped THEN 'ignored' END AS reason, NULL::int AS attempts, NULL::uuid AS dead_letter_id,
-       NULL AS waits_for, NULL AS next_attempt_at
+       NULL AS waits_for, NULL AS next_attempt_at, false AS can_retry, NULL AS unhandled_type
 FROM processed_events
 WHERE event_id = ANY ($1)
 UNION ALL
@@ -268,7 +273,8 @@ SELECT consumer, event_id, event_type, aggregate_id, aggregate_sequence,
        'parked',
        to_json(parked_at) #>> '{}',
        explanation, attempts, NULL,
-       coalesce(obstacle, 'its next attempt'), CASE WHEN obstacle IS NULL THEN to_json(next_attempt_at) #>> '{}' END
+       coalesce(obstacle, 'its next attempt'), CASE WHEN obstacle IS NULL THEN to_json(next_attempt_at) #>> '{}' END,
+       can_retry AND obstacle IS NULL, CASE WHEN reason <> 'gap' THEN unhandled_type END
 FROM ",
     explained_parked_events!(),
     " parked, LATERAL (
@@ -284,7 +290,7 @@ UNION ALL
 SELECT consumer, event_id, event_type, aggregate_id, aggregate_sequence,
        'dead letter',
        to_json(dead_at) #>> '{}',
-       reason, attempts, dead_letter_id, NULL, NULL
+       reason, attempts, dead_letter_id, NULL, NULL, true, NULL
 FROM dead_letters
 WHERE event_id = ANY ($1) OR dead_letter_id = ANY ($1) OR ",
     is_inbox_aggregate!("$2", "$4"),

@@ -17,7 +17,7 @@
 //! - `outboxctl_required_timeouts()` names the types of timeout that no operator may cancel or
 //!   discard, such as the only one that follows up on a refund.
 //! - `outboxctl_timeline(uuid[])` receives the ids of some events, and returns further steps for
-//!   their timeline in the web UI, such as the moment when a gateway took the money.
+//!   their timeline, such as the moment when a gateway took the money. A discard warns of them.
 
 use sqlx::{FromRow, PgPool};
 use time::OffsetDateTime;

@@ -56,6 +56,9 @@ pub struct InboxEvent {
     /// Set if a parked event waits for a handler of this type, so that no retry can help it.
     #[serde(skip)]
     pub unhandled_type: Option<String>,
+    /// False for a parked event that a retry would bring no closer to its effect.
+    #[serde(skip)]
+    pub can_retry: bool,
     pub attempts: i32,
     /// `None` for a dead letter, and for an event that waits for an earlier one.
     pub next_attempt_at: Option<String>,
@@ -99,8 +102,8 @@ pub struct InboxFilter {
 #[allow(missing_docs)]
 pub struct InboxCount {
     pub events: i64,
-    /// Those that wait for a handler.
-    pub unhandled: i64,
+    /// Those that a retry can help.
+    pub retryable: i64,
 }
 
 /// Lists the matching events by subscription, aggregate and sequence: the order in which they must
@@ -121,7 +124,9 @@ pub async fn count_inbox_events(
     filter: &InboxFilter,
 ) -> Result<InboxCount, OperatorError> {
     let matching = matching(inbox_table);
-    let sql = format!("SELECT count(*) AS events, count(unhandled_type) AS unhandled {matching}");
+    let sql = format!(
+        "SELECT count(*) AS events, count(*) FILTER (WHERE can_retry) AS retryable {matching}"
+    );
     let row = fetch(operator, filter, sql).await?.pop();
     Ok(row.ok_or(sqlx::Error::RowNotFound)?)
 }
@@ -246,13 +251,13 @@ pub(super) async fn waiting_behind(
 /// The columns of an [`InboxEvent`].
 const COLUMNS: &str = "
 id, dead_letter_id, consumer, event_id, source, event_type, aggregate_type, aggregate_id, aggregate_sequence, stream,
-stream_sequence, subject, error AS reason, unhandled_type, attempts, to_json(at) #>> '{}' AS since,
+stream_sequence, subject, error AS reason, unhandled_type, can_retry, attempts, to_json(at) #>> '{}' AS since,
 to_json(next_attempt_at) #>> '{}' AS next_attempt_at,
 coalesce(CASE WHEN aggregate_type LIKE 'unordered:%' THEN headers ->> 'ce-aggregatetype' END, aggregate_type) AS published_aggregate_type";
 
 const DEAD_LETTERS: &str = "
 SELECT *, dead_letter_id AS id, dead_at AS at, reason AS error, NULL::timestamptz AS next_attempt_at,
-       NULL AS unhandled_type
+       NULL AS unhandled_type, true AS can_retry
 FROM dead_letters";
 
 const PARKED: &str = concat!(

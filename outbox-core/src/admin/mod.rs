@@ -70,3 +70,4 @@ pub use unhandled::{Unhandled, unhandled};
 
 pub use crate::db::incidents::IncidentKind;
 pub use crate::gauges::OldTransaction;
+pub use crate::util::duration::format_duration;

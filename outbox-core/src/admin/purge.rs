@@ -29,7 +29,7 @@ pub async fn purge(
     stop: &CancellationToken,
     mut progress: impl FnMut(u64),
 ) -> Result<u64, OperatorError> {
-    let older_than = humantime::format_duration(age).to_string();
+    let older_than = super::format_duration(age);
     let action = super::action::begin(
         operator,
         "purge",

@@ -330,10 +330,7 @@ impl Command<'_> {
         for stored in aggregate {
             let refusal = match (self.resolution, &stored.event) {
                 (Resolution::Retry, _) if self.inbox_table == InboxTable::Parked => {
-                    let unhandled_type = stored.entry.unhandled_type.as_ref();
-                    unhandled_type.map(|name| {
-                        format!("it waits for a handler of {name}, so a retry changes nothing")
-                    })
+                    useless_retry(stored.entry, last, !plan.resolved.is_empty())
                 }
                 (Resolution::Retry, Err(error)) => {
                     Some(format!("{error}; it can only be discarded"))
@@ -430,6 +427,19 @@ impl Command<'_> {
             .await?;
         Ok(())
     }
+}
+
+/// Says why a retry of this parked event would change nothing. Its aggregate is at sequence `last`.
+fn useless_retry(entry: &InboxEvent, last: i64, follows_a_retry: bool) -> Option<String> {
+    let is_next = entry.aggregate_sequence <= Some(last + 1);
+    let obstacle = match (&entry.unhandled_type, &entry.next_attempt_at) {
+        _ if entry.can_retry => return None,
+        (Some(name), _) => &format!("it waits for a handler of {name}"),
+        (None, Some(_)) => "its first attempt is due already",
+        (None, None) if is_next || follows_a_retry => return None,
+        (None, None) => "it waits for an earlier event of its aggregate",
+    };
+    Some(format!("{obstacle}, so a retry changes nothing"))
 }
 
 const IS_IN_PROGRESS: &str =
@@ -567,9 +577,9 @@ const DISCARD_TIMEOUT: &str = "
 /// or an event that has failed twenty times would still wait behind all the others.
 ///
 /// A lease is kept. Without it, a second instance or a discard could take an event whose call is
-/// under way. A first attempt keeps its due time, by which `unhandled` notices a missing handler.
+/// under way.
 const MAKE_PARKED_DUE: &str = "
     UPDATE parked_events
-    SET next_attempt_at = CASE WHEN {is_leased} THEN next_attempt_at WHEN reason = 'ready' THEN least(next_attempt_at, now()) ELSE now() END,
+    SET next_attempt_at = CASE WHEN {is_leased} THEN next_attempt_at ELSE now() END,
         scheduled_at = now(), attempts = 0, failures = least(failures, 1)
     WHERE (consumer = $1) IS TRUE AND event_id = ANY ($2)";

@@ -2,5 +2,6 @@
 
 pub(crate) mod bulkhead;
 pub(crate) mod crash;
+pub(crate) mod duration;
 pub(crate) mod sync;
 pub(crate) mod wakeup;

@@ -3,8 +3,9 @@
 use outbox_core::admin::{self, DryRun, Operator, OperatorError, Selection, TimeBound};
 use service_kit::config::duration;
 use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 use uuid::Uuid;
+
+use crate::format::shell_word;
 
 #[derive(clap::Args)]
 pub struct Confirm {
@@ -30,7 +31,7 @@ pub struct Selector {
     /// Select the events of this type, such as OrderCreated.
     #[arg(long = "type", value_name = "TYPE")]
     event_type: Option<String>,
-    /// Select events stored at this time or later. Give an RFC 3339 time, or an age such as 2h.
+    /// Select events stored at this time or later. Give a time with its offset, or an age such as 2h.
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     since: Option<TimeBound>,
     /// Select events stored before this time.
@@ -91,12 +92,35 @@ impl Limit {
 }
 
 pub fn parse_id(text: &str) -> Result<Uuid, &'static str> {
-    text.trim().parse().map_err(|_| "not a UUID")
+    text.trim().parse().map_err(|_| {
+        "not a UUID. Select an aggregate with --aggregate, or give any kind of id to outboxctl show"
+    })
+}
+
+/// Says how to go on if nothing has these ids or this aggregate, because all kinds of id look alike.
+pub fn other_kind_of_id(ids: Option<&[Uuid]>, aggregate: Option<&str>) -> Option<String> {
+    let (advice, typed) = match (ids.and_then(<[Uuid]>::first), aggregate) {
+        (Some(id), _) => (
+            format!(
+                "If {id} is the id of an aggregate, such as an order, write --aggregate before it."
+            ),
+            id.to_string(),
+        ),
+        (None, typed) => (
+            "--aggregate takes no id of an event or a request.".to_owned(),
+            shell_word(typed?),
+        ),
+    };
+    Some(format!(
+        "{advice} To search for any kind of id: outboxctl show {typed}"
+    ))
 }
 
 fn parse_time(text: &str) -> Result<TimeBound, String> {
-    if let Ok(time) = OffsetDateTime::parse(text, &Rfc3339) {
-        return Ok(TimeBound::At(time));
+    // The web UI ends a time with "UTC".
+    if let Ok(time) = text.trim().replace(" UTC", "Z").parse::<jiff::Timestamp>() {
+        let time = OffsetDateTime::from_unix_timestamp_nanos(time.as_nanosecond());
+        return time.map(TimeBound::At).map_err(|error| error.to_string());
     }
     duration(text).map(TimeBound::Ago).map_err(|_| {
         "must be a time such as 2026-01-31T12:00:00Z, or an age such as 30m, 2h or 7d".to_owned()
@@ -110,19 +134,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_is_rfc_3339_or_an_age() {
+    fn a_time_has_an_offset_or_is_an_age() {
         assert_eq!(
             parse_time("2h"),
             Ok(TimeBound::Ago(Duration::from_secs(7200)))
         );
-        assert_eq!(
-            parse_time("1970-01-01T00:00:00Z"),
-            Ok(TimeBound::At(OffsetDateTime::UNIX_EPOCH))
-        );
-        assert_eq!(
-            parse_time("1970-01-01T01:00:00+01:00"),
-            Ok(TimeBound::At(OffsetDateTime::UNIX_EPOCH))
-        );
+        for time in [
+            "1970-01-01T00:00:00Z",
+            "1970-01-01T01:00:00+01:00",
+            " 1970-01-01 00:00:00+00 ",
+            "1970-01-01 05:30:00.000000+05:30",
+            "1970-01-01 00:00:00.000 UTC",
+        ] {
+            let epoch = TimeBound::At(OffsetDateTime::UNIX_EPOCH);
+            assert_eq!(parse_time(time), Ok(epoch), "{time}");
+        }
         for wrong in [
             "",
             "yesterday",

@@ -9,9 +9,9 @@ use outbox_core::admin::{
 use serde_json::json;
 use uuid::Uuid;
 
-use super::args::{Confirm, Limit, Selector, parse_id};
+use super::args::{Confirm, Limit, Selector, other_kind_of_id, parse_id};
 use super::progress::Progress;
-use crate::advice::{cost_of_discard, missing_handlers};
+use crate::advice::{cost_of_discard, earlier_event, missing_handlers, reason};
 use crate::format::{age, counted};
 use crate::output::{Output, Row, optional};
 
@@ -92,12 +92,8 @@ impl InboxCommand {
                 limit,
                 wide,
             } => {
-                let mut events = admin::inbox_events(
-                    operator,
-                    inbox_table,
-                    &filter.resolve(operator, Some(limit.plus_one())).await?,
-                )
-                .await?;
+                let filter = filter.resolve(operator, Some(limit.plus_one())).await?;
+                let mut events = admin::inbox_events(operator, inbox_table, &filter).await?;
                 let mut output = Output::list(&mut events, limit.limit);
                 table(&mut output, &events, wide);
                 for advice in missing_handlers(operator, &events).await? {
@@ -105,6 +101,8 @@ impl InboxCommand {
                 }
                 if events.is_empty() {
                     output.line(format!("no {}s", noun(inbox_table)));
+                    let Selection { ids, aggregate, .. } = &filter.selection;
+                    output.hint(other_kind_of_id(ids.as_deref(), aggregate.as_deref()));
                 }
                 Ok(output)
             }
@@ -134,6 +132,7 @@ async fn show(
     let mut output = Output::new(&Vec::from_iter(json));
     if messages.is_empty() {
         output.problem(format!("no {} has the id {id}", noun(inbox_table)));
+        output.hint(other_kind_of_id(Some(&[id]), None));
     }
     for InboxMessage { event, message } in &messages {
         output.heading(format!(
@@ -199,7 +198,7 @@ async fn resolve(
         }
     });
     if resolution == Resolution::Discard {
-        if let Some(cost) = cost_of_discard(&result.resolved) {
+        for cost in cost_of_discard(operator, &result.resolved).await? {
             output.warning(cost);
         }
         if args.confirm.dry_run() == DryRun::Yes {
@@ -212,12 +211,20 @@ async fn resolve(
             output.problem(format!("{id} in {}: {reason}", event.consumer));
         }
     });
-    for advice in missing_handlers(operator, result.refused.iter().map(|(event, _)| event)).await? {
+    let refused = || result.refused.iter().map(|(event, _)| event);
+    if let Some((table, earlier)) = earlier_event(operator, refused()).await? {
+        output.line(format!(
+            "To see the earlier event: outboxctl {table} show {}",
+            earlier.id
+        ));
+    }
+    for advice in missing_handlers(operator, refused()).await? {
         output.warning(advice);
     }
-    for id in result.unknown {
+    for id in &result.unknown {
         output.problem(format!("no {} has the id {id}", noun(inbox_table)));
     }
+    output.hint(other_kind_of_id(Some(&result.unknown), None));
     Ok(output)
 }
 
@@ -243,7 +250,7 @@ fn table(output: &mut Output, events: &[InboxEvent], wide: bool) {
                 .aggregate_sequence
                 .map(|sequence| format!("{name}, sequence {sequence} of {kind}/{key}")),
         )
-        .details([&event.reason])
+        .details([reason(event)])
     });
     output.table(&["id", "attempts", "age", "subscription"], rows);
 }

@@ -1,9 +1,9 @@
 //! `outboxctl list`.
 
-use outbox_core::admin::{self, Operator, OperatorError};
+use outbox_core::admin::{self, Operator, OperatorError, Selection};
 use strum::VariantNames;
 
-use super::args::{Limit, Selector};
+use super::args::{Limit, Selector, other_kind_of_id};
 use crate::format::{age, counted};
 use crate::output::{Output, Row};
 
@@ -57,6 +57,8 @@ impl ListArgs {
         output.table(&["event", "#", "state", "age", "type"], rows);
         if events.is_empty() {
             output.line("no such event");
+            let Selection { ids, aggregate, .. } = &filter.selection;
+            output.hint(other_kind_of_id(ids.as_deref(), aggregate.as_deref()));
         }
         Ok(output)
     }

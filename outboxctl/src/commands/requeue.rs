@@ -2,7 +2,7 @@
 
 use outbox_core::admin::{self, Operator, OperatorError};
 
-use super::args::{Confirm, Selector};
+use super::args::{Confirm, Selector, other_kind_of_id};
 use crate::format::events;
 use crate::output::Output;
 
@@ -35,9 +35,10 @@ impl RequeueArgs {
         output.summary("requeue", "requeued", events(result.impact.total.events));
         output.summary("unblock", "unblocked", events(result.successors as i64));
         output.impact(&result.impact);
-        for id in result.refused {
+        for id in &result.refused {
             output.problem(format!("{id} is not a failed event of this outbox"));
         }
+        output.hint(other_kind_of_id(Some(&result.refused), None));
         Ok(output)
     }
 }

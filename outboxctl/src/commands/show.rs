@@ -5,7 +5,7 @@ use outbox_core::admin::{self, Operator, OperatorError};
 
 use crate::format::shell_word;
 use crate::output::Output;
-use crate::timeline::{Remedy, Timeline, Wait, event_fields};
+use crate::timeline::{Component, Remedy, Timeline, Wait, event_fields};
 
 /// Show the history of an event, an aggregate or a request.
 #[derive(clap::Args)]
@@ -87,14 +87,13 @@ impl ShowArgs {
                 output.fields(action);
             }
         }
+        let steps = timeline.steps.iter();
+        for step in steps.filter(|step| step.component == Component::External) {
+            output.line(format!("{}: {}", step.owner, step.description));
+        }
         for wait in &timeline.waits {
             output.warning(format!("{} {}", wait.event_type, wait.reason));
-            if let Some(command) = repair_command(wait) {
-                output.line(format!(
-                    "  To repair it, with the database of {}: {command}",
-                    wait.service
-                ));
-            }
+            output.hint(repair(wait));
         }
         if let Some(error) = &timeline.broker_error {
             output.warning(format!("the stream is not shown: {error}"));
@@ -103,18 +102,23 @@ impl ShowArgs {
     }
 }
 
-/// The dry run of the repair.
-fn repair_command(wait: &Wait) -> Option<String> {
-    match wait.remedy.as_ref()? {
-        Remedy::Requeue(id) => Some(format!("outboxctl requeue {id}")),
-        Remedy::Replay(id) => Some(format!("outboxctl replay {id}")),
+/// Names the dry run of the repair.
+fn repair(wait: &Wait) -> Option<String> {
+    let command = match wait.remedy.as_ref()? {
+        Remedy::Requeue(id) => format!("requeue {id}"),
+        Remedy::Replay(id) => format!("replay {id}"),
         Remedy::Retry {
             table,
             id,
             subscription,
-        } => Some(format!(
-            "outboxctl {table} retry {id} --subscription {}",
+        } => format!(
+            "{table} retry {id} --subscription {}",
             shell_word(subscription)
-        )),
-    }
+        ),
+        Remedy::Advice(advice) => return Some(format!("  {advice}")),
+    };
+    let service = &wait.service;
+    Some(format!(
+        "  To repair it, with the database of {service}: outboxctl {command}"
+    ))
 }

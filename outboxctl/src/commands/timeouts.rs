@@ -3,7 +3,7 @@
 use outbox_core::admin::{self, Operator, OperatorError, ScheduledTimeout, TimeoutFilter};
 use uuid::Uuid;
 
-use super::args::{Confirm, Limit, parse_id, stored_aggregate};
+use super::args::{Confirm, Limit, other_kind_of_id, parse_id, stored_aggregate};
 use crate::format::{counted, time};
 use crate::output::{Output, Row, optional};
 
@@ -73,6 +73,10 @@ async fn list(
     table(&mut output, &timeouts);
     if timeouts.is_empty() {
         output.line("no scheduled timeouts");
+        output.hint(other_kind_of_id(
+            filter.ids.as_deref(),
+            filter.aggregate.as_deref(),
+        ));
     }
     Ok(output)
 }

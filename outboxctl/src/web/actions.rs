@@ -3,7 +3,7 @@
 use axum::extract::{Path, Query, State};
 use axum::response::Response;
 use futures::future::join_all;
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_core::admin::{self, OperatorError, RecordedAction};
 use serde::Deserialize;
 use serde_json::Value;
@@ -47,7 +47,7 @@ pub(super) async fn page(
 }
 
 /// One page of the actions of all services, newest first.
-pub(super) async fn log(ui: &Ui, cursor: &Cursor) -> Markup {
+pub(super) async fn log(ui: &Ui, cursor: &Cursor) -> Html {
     let before = cursor.before.as_deref().map(|time| (time, cursor.id));
     let (reachable, mut errors) = ui.reachable().await;
     // One more than fits tells whether there is a next page.
@@ -89,7 +89,7 @@ pub(super) async fn log(ui: &Ui, cursor: &Cursor) -> Markup {
     }
 }
 
-fn row(service: &str, action: &RecordedAction) -> [Markup; 6] {
+fn row(service: &str, action: &RecordedAction) -> [Html; 6] {
     let total = action.total.filter(|total| *total != action.count);
     [
         html! { time datetime=(action.started_at) { (time(&action.started_at)) } },
@@ -106,7 +106,7 @@ fn row(service: &str, action: &RecordedAction) -> [Markup; 6] {
 }
 
 /// Such as "OrderCreated of order 42, and 119 more".
-fn first_event(action: &RecordedAction) -> Markup {
+fn first_event(action: &RecordedAction) -> Html {
     html! {
         @if let Some(event) = &action.first_event {
             @if let Some(event_type) = &event.event_type { (escape(event_type)) " " }
@@ -118,12 +118,12 @@ fn first_event(action: &RecordedAction) -> Markup {
 }
 
 /// The fields of a request that are set, such as `type: OrderCreated`.
-fn filter(action: &RecordedAction) -> Markup {
+fn filter(action: &RecordedAction) -> Html {
     let Some(request) = &action.request else {
         return html! {};
     };
     let fields = request.as_object().into_iter().flatten();
-    let lines: Vec<Markup> = fields
+    let lines: Vec<Html> = fields
         .filter_map(|(name, value)| match value {
             Value::Null => None,
             Value::Array(ids) => match &ids[..] {
@@ -153,7 +153,7 @@ pub(super) async fn details(
         .await
 }
 
-async fn render_details(ui: Ui, id: Uuid) -> Result<Markup, OperatorError> {
+async fn render_details(ui: Ui, id: Uuid) -> Result<Html, OperatorError> {
     let (reachable, mut errors) = ui.reachable().await;
     let queries = reachable.iter().map(|(operator, _)| {
         let query = admin::action_details(operator, id, MAX_PARTS as i64, MAX_BYTES as i32);

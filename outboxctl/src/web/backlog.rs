@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_core::admin::OperatorError;
 use tokio::time::sleep;
 
@@ -96,7 +96,7 @@ impl BacklogHistory {
 
     /// Draws the samples, with the newest at the right edge. `now` is the backlog that the rest of the
     /// page shows, because the newest sample may be 15 seconds old.
-    pub fn chart(&self, now: Option<u64>) -> Markup {
+    pub fn chart(&self, now: Option<u64>) -> Html {
         // Without this sample, a peak that the page has shown could be gone at its next update.
         if now > peak_of(&self.samples()) {
             self.record(Sample {
@@ -135,7 +135,7 @@ fn peak_of(samples: &[Sample]) -> Option<u64> {
 }
 
 /// A line through consecutive samples, and the area below it. In SVG, y grows downwards.
-fn area(run: &[Sample], newest: Instant, scale: u64) -> Markup {
+fn area(run: &[Sample], newest: Instant, scale: u64) -> Html {
     let x = |sample: &Sample| WINDOW.saturating_sub(newest - sample.at).as_secs();
     let y = |sample: &Sample| HEIGHT - sample.events.unwrap_or_default() * HEIGHT / scale;
     let line: String = run

@@ -1,6 +1,6 @@
 //! Blocked aggregates, incidents and leases.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_core::admin::Status;
 
 use super::Ui;
@@ -10,7 +10,7 @@ use super::filter::Filter;
 use super::repair::Repair;
 use crate::format::duration;
 
-pub(super) fn blocked_aggregates(ui: &Ui, status: &Status) -> Markup {
+pub(super) fn blocked_aggregates(ui: &Ui, status: &Status) -> Html {
     html! {
         @if !status.blocked.is_empty() {
             section id={ "blocked-" (status.service) } {
@@ -29,7 +29,7 @@ pub(super) fn blocked_aggregates(ui: &Ui, status: &Status) -> Markup {
     }
 }
 
-pub(super) fn incidents(ui: &Ui, status: &Status) -> Markup {
+pub(super) fn incidents(ui: &Ui, status: &Status) -> Html {
     let repair = |kind: &str| match kind {
         "stream_purged" | "messages_missed" => Repair::Republish,
         _ => Repair::Resolve,
@@ -52,7 +52,7 @@ pub(super) fn incidents(ui: &Ui, status: &Status) -> Markup {
     }
 }
 
-pub(super) fn leases(ui: &Ui, status: &Status) -> Markup {
+pub(super) fn leases(ui: &Ui, status: &Status) -> Html {
     html! {
         section {
             h2 id={ "leases-" (status.service) } { "Leases in " (status.service) }

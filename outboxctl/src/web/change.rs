@@ -13,7 +13,7 @@ use axum::http::StatusCode;
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_core::admin::{Operator, OperatorError};
 use outbox_core::db::with_timeout;
 use outbox_core::telemetry::error_chain;
@@ -64,7 +64,7 @@ async fn refuse_if_read_only(State(ui): State<Ui>, request: Request, next: Next)
 }
 
 /// Opens the preview of a repair, if changes are allowed.
-pub(super) fn repair_button(ui: &Ui, repair: Repair, filter: &Filter) -> Markup {
+pub(super) fn repair_button(ui: &Ui, repair: Repair, filter: &Filter) -> Html {
     html! {
         @if ui.allow_changes {
             form.repair action="/change" {
@@ -75,7 +75,7 @@ pub(super) fn repair_button(ui: &Ui, repair: Repair, filter: &Filter) -> Markup 
     }
 }
 
-fn respond(ui: &Ui, status: StatusCode, content: &Markup) -> Response {
+fn respond(ui: &Ui, status: StatusCode, content: &Html) -> Response {
     (
         status,
         layout::page(ui, "/change", "Change", false, content),
@@ -132,20 +132,20 @@ async fn preview(State(ui): State<Ui>, Query(change): Query<Change>) -> Response
     }
 }
 
-fn question(preview: &Preview) -> Markup {
+fn question(preview: &Preview) -> Html {
     html! {
         h1 { (preview.repair.verb()) " in " (escape(&preview.filter.service)) "?" }
         (selection(preview))
         p.quiet { (preview.repair.description()) }
-        @if let Some(warning) = preview.warning() { p.error { (escape(&warning)) } }
+        @for warning in &preview.warnings { p.error { (escape(warning)) } }
     }
 }
 
-fn selection(preview: &Preview) -> Markup {
+fn selection(preview: &Preview) -> Html {
     html! { p.subject { b { (preview.repair.counted(preview.count)) } ". Filter: " (escape(&preview.filter.describe())) } }
 }
 
-fn confirmation(job: &Job, warning: Option<&str>) -> Markup {
+fn confirmation(job: &Job, warning: Option<&str>) -> Html {
     let preview = &job.preview;
     html! {
         (question(preview))
@@ -197,7 +197,7 @@ async fn follow(State(ui): State<Ui>, Path(id): Path<Uuid>, request: LiveRequest
     request.live(ui, "Change", move |ui| progress(ui, id)).await
 }
 
-async fn progress(ui: Ui, id: Uuid) -> Result<Markup, OperatorError> {
+async fn progress(ui: Ui, id: Uuid) -> Result<Html, OperatorError> {
     let Some(job) = ui.jobs.get(id) else {
         return Ok(html! {
             h1 { "This repair is not running here" }

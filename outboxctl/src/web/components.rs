@@ -1,7 +1,7 @@
 //! Shared HTML components.
 
-use maud::{Markup, html};
-use outbox_core::admin::{InboxEvent, OperatorError};
+use maud::{Html, html};
+use outbox_core::admin::{InboxEvent, InboxTable, OperatorError};
 use outbox_core::telemetry::error_chain;
 use time::OffsetDateTime;
 use time::macros::format_description;
@@ -25,36 +25,36 @@ pub(super) fn escape(bytes: &(impl AsRef<[u8]> + ?Sized)) -> String {
     )
 }
 
-pub(super) fn text(value: impl ToString) -> Markup {
+pub(super) fn text(value: impl ToString) -> Html {
     html! { (escape(&value.to_string())) }
 }
 
 /// The inner element keeps a leading line feed, which HTML drops after `<pre>`.
-pub(super) fn verbatim(bytes: &[u8]) -> Markup {
+pub(super) fn verbatim(bytes: &[u8]) -> Html {
     html! { pre tabindex="0" { span { (escape(bytes)) } } }
 }
 
-pub(super) fn fields(row: &impl serde::Serialize) -> Markup {
+pub(super) fn fields(row: &impl serde::Serialize) -> Html {
     html! { dl { @for (name, value) in format::fields(row) { dt { (escape(&name)) } dd { (escape(&value)) } } } }
 }
 
 /// Links to an event's timeline.
-pub fn event_link(id: Uuid) -> Markup {
+pub fn event_link(id: Uuid) -> Html {
     id_link(&format!("/timeline?of={id}"), &id.to_string())
 }
 
 /// Abbreviates a UUID to its end, because UUIDv7 prefixes repeat.
-pub(super) fn id_link(href: &str, id: &str) -> Markup {
+pub(super) fn id_link(href: &str, id: &str) -> Html {
     let is_uuid = Uuid::try_parse(id).is_ok();
     html! { a.id[is_uuid] href=(href) title=(escape(id)) { @if is_uuid { "…" (id[id.len() - 8..]) } @else { (escape(id)) } } }
 }
 
-pub(super) fn aggregate_link(kind: &str, key: &str) -> Markup {
+pub(super) fn aggregate_link(kind: &str, key: &str) -> Html {
     html! { (escape(kind)) " " (id_link(&url("/timeline", &[("of", &format!("{kind}/{key}"))]), key)) }
 }
 
 /// Nothing for a malformed message, which has no aggregate.
-pub(super) fn aggregate_of(event: &InboxEvent) -> Markup {
+pub(super) fn aggregate_of(event: &InboxEvent) -> Html {
     let aggregate = event
         .published_aggregate_type
         .as_ref()
@@ -62,7 +62,20 @@ pub(super) fn aggregate_of(event: &InboxEvent) -> Markup {
     html! { @if let Some((kind, key)) = aggregate { (aggregate_link(kind, key)) } }
 }
 
-pub(super) fn ago(at: &str) -> Markup {
+/// Leads to the result of [`earlier_event`](crate::advice::earlier_event).
+pub(super) fn earlier_link(earlier: Option<(InboxTable, InboxEvent)>) -> Html {
+    html! {
+        @if let Some((table, event)) = earlier {
+            p {
+                "Deal with the earlier event first: "
+                a href={ "/" (table) "/" (event.id) } { (escape(event.event_type.as_deref().unwrap_or("a message"))) }
+                " of " (aggregate_of(&event)) "."
+            }
+        }
+    }
+}
+
+pub(super) fn ago(at: &str) -> Html {
     html! { time datetime=(at) title=(time(at)) { (age(at)) " ago" } }
 }
 
@@ -75,15 +88,15 @@ pub fn clock(at: OffsetDateTime) -> String {
         .unwrap_or_default()
 }
 
-pub(super) fn figure(number: impl std::fmt::Display, noun: &str) -> Markup {
+pub(super) fn figure(number: impl std::fmt::Display, noun: &str) -> Html {
     html! { b { (number) } " " (noun) }
 }
 
 /// A table that a narrow screen shows as one block for each row.
 pub(super) fn table<const N: usize>(
     names: [&str; N],
-    rows: impl IntoIterator<Item = [Markup; N]>,
-) -> Markup {
+    rows: impl IntoIterator<Item = [Html; N]>,
+) -> Html {
     html! {
         table {
             thead { tr { @for name in names { th scope="col" { (name) } } } }
@@ -96,12 +109,12 @@ pub(super) fn table<const N: usize>(
     }
 }
 
-pub(super) fn state(state: &str) -> Markup {
+pub(super) fn state(state: &str) -> Html {
     html! { span.state data-state=(state) { (state) } }
 }
 
 /// Says what a page cannot show. Beside an alert, a page must not claim that there is nothing.
-pub(super) fn alerts(errors: &[OperatorError]) -> Markup {
+pub(super) fn alerts(errors: &[OperatorError]) -> Html {
     html! {
         @for error in errors {
             p.error role="alert" {
@@ -112,6 +125,6 @@ pub(super) fn alerts(errors: &[OperatorError]) -> Markup {
     }
 }
 
-pub(super) fn error(error: Option<&str>) -> Markup {
+pub(super) fn error(error: Option<&str>) -> Html {
     html! { @if let Some(error) = error { span.error { (escape(error)) } } }
 }

@@ -3,7 +3,7 @@
 use axum::extract::{Query, State};
 use axum::response::Response;
 use futures::future::join_all;
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_core::admin::{self, EventRow, Operator, OperatorError};
 use strum::VariantNames;
 
@@ -25,7 +25,7 @@ pub(super) async fn page(
         .await
 }
 
-async fn render(ui: Ui, filter: Filter) -> Result<Markup, OperatorError> {
+async fn render(ui: Ui, filter: Filter) -> Result<Html, OperatorError> {
     let (reachable, mut errors) = ui.reachable().await;
     let chosen: Vec<_> = reachable
         .iter()
@@ -61,10 +61,10 @@ async fn render(ui: Ui, filter: Filter) -> Result<Markup, OperatorError> {
             }
         }
         @if found.is_empty() {
-            @if errors.is_empty() { p.quiet { "No event matches." } }
+            @if errors.is_empty() { (filter.no_match()) }
         } @else {
             (list(&found))
-            @if found.len() == LIMIT as usize { p.quiet { "These are the newest " (LIMIT) "." } }
+            @if found.len() == LIMIT as usize { p.quiet { "These are the newest " (LIMIT) ". For older ones, narrow the filter, or run " code { "outboxctl list --until" } "." } }
         }
     })
 }
@@ -82,7 +82,7 @@ async fn load(operator: &Operator, filter: &Filter) -> Result<Vec<EventRow>, Ope
     admin::list(operator, &filter).await
 }
 
-fn list(events: &[EventRow]) -> Markup {
+fn list(events: &[EventRow]) -> Html {
     table(
         [
             "Event",

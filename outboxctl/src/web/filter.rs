@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_core::admin::{self, InboxFilter, Operator, OperatorError, Selection, State, TimeBound};
 use serde::{Deserialize, Serialize};
 use service_kit::config::duration;
@@ -104,7 +104,20 @@ impl Filter {
         })
     }
 
-    pub fn form(&self, services: &[(&Operator, String)], extra_field: &Markup) -> Markup {
+    /// Stands for an empty list. All kinds of id look alike, so it offers the search that takes any.
+    pub fn no_match(&self) -> Html {
+        let typed = [&self.aggregate, &self.of]
+            .into_iter()
+            .find(|it| !it.is_empty());
+        html! {
+            p.quiet {
+                "No event matches."
+                @if let Some(id) = typed { " " a href=(url("/timeline", &[("of", id)])) { "Search for any kind of id" } "." }
+            }
+        }
+    }
+
+    pub fn form(&self, services: &[(&Operator, String)], extra_field: &Html) -> Html {
         // The chosen service stays in the list while its database is down.
         let names = services.iter().map(|(_, name)| &**name);
         let names: BTreeSet<&str> = names
@@ -125,7 +138,7 @@ impl Filter {
     }
 }
 
-pub(super) fn input(name: &str, label: &str, value: &str, hint: &str) -> Markup {
+pub(super) fn input(name: &str, label: &str, value: &str, hint: &str) -> Html {
     html! { label { (label) input name=(name) value=(value) placeholder=(hint) autocomplete="off" spellcheck="false"; } }
 }
 
@@ -134,7 +147,7 @@ pub(super) fn choice<'a>(
     label: &str,
     chosen: &str,
     values: impl IntoIterator<Item = &'a str>,
-) -> Markup {
+) -> Html {
     html! {
         label {
             (label)

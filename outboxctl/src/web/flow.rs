@@ -2,7 +2,7 @@
 
 use axum::extract::State;
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_core::admin::{ConsumerStatus, OperatorError, Status};
 
 use super::backlog::backlog;
@@ -18,7 +18,7 @@ pub(super) async fn page(State(ui): State<Ui>, request: LiveRequest) -> Response
     request.live(ui, "Flow", render).await
 }
 
-async fn render(ui: Ui) -> Result<Markup, OperatorError> {
+async fn render(ui: Ui) -> Result<Html, OperatorError> {
     let (services, errors) = ui.statuses().await;
     let is_empty = errors.is_empty()
         && services
@@ -57,7 +57,7 @@ fn has_no_events(status: &Status) -> bool {
     status.states.is_empty() && !has_published && !has_received
 }
 
-fn first_event(hint: Option<&str>) -> Markup {
+fn first_event(hint: Option<&str>) -> Html {
     html! {
         section.empty {
             h2 { "No events yet" }
@@ -231,7 +231,7 @@ fn inbox(consumer: &ConsumerStatus, subscriber: Option<&Status>) -> Stage {
 }
 
 /// Consumed streams whose producer is not configured.
-fn foreign_streams(service: &ServiceStatus, services: &[ServiceStatus]) -> Markup {
+fn foreign_streams(service: &ServiceStatus, services: &[ServiceStatus]) -> Html {
     let is_foreign = |consumer: &&ConsumerStatus| {
         services
             .iter()

@@ -4,7 +4,7 @@ use axum::Router;
 use axum::extract::{Path, Query, State};
 use axum::routing::get;
 use futures::future::join_all;
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_core::admin::{
     self, InboxEvent, InboxFilter, InboxMessage, InboxTable, Operator, OperatorError,
 };
@@ -13,12 +13,13 @@ use uuid::Uuid;
 
 use super::change::repair_button;
 use super::components::{
-    aggregate_of, ago, alerts, error, escape, event_link, fields, id_link, table, text, verbatim,
+    aggregate_of, ago, alerts, earlier_link, error, escape, event_link, fields, id_link, table,
+    text, verbatim,
 };
 use super::filter::{Filter, input};
 use super::repair::Repair;
 use super::{LiveRequest, Ui, ask};
-use crate::advice::missing_handlers;
+use crate::advice::{earlier_event, missing_handlers, reason};
 
 const PAGE_SIZE: u32 = 100;
 
@@ -65,7 +66,7 @@ async fn list(
     inbox_table: InboxTable,
     filter: Filter,
     page: Page,
-) -> Result<Markup, OperatorError> {
+) -> Result<Html, OperatorError> {
     let (reachable, errors) = ui.reachable().await;
     let chosen: Vec<_> = reachable
         .iter()
@@ -99,11 +100,11 @@ async fn list_of_service(
     inbox_table: InboxTable,
     filter: Filter,
     page: Page,
-) -> Result<Markup, OperatorError> {
+) -> Result<Html, OperatorError> {
     let mut wanted = filter.resolve(operator).await?;
     let count = admin::count_inbox_events(operator, inbox_table, &wanted).await?;
     if count.events == 0 {
-        return Ok(html! { p.quiet { "No event matches." } });
+        return Ok(filter.no_match());
     }
     // A repair may have emptied the page that the operator is on.
     let total = u32::try_from(count.events).unwrap_or(u32::MAX);
@@ -121,7 +122,7 @@ async fn list_of_service(
     };
     Ok(html! {
         (advice(&missing_handlers(operator, &events).await?))
-        @if count.unhandled < count.events { (repair_button(ui, retry, &filter)) }
+        @if count.retryable > 0 { (repair_button(ui, retry, &filter)) }
         (event_table(inbox_table, &events))
         @if total > PAGE_SIZE {
             p.quiet { "These are " (offset + 1) " to " (end) " of " (total) "." }
@@ -133,11 +134,11 @@ async fn list_of_service(
     })
 }
 
-fn advice(lines: &[String]) -> Markup {
+fn advice(lines: &[String]) -> Html {
     html! { @if !lines.is_empty() { ul.advice { @for line in lines { li { (escape(line)) } } } } }
 }
 
-fn event_table(inbox_table: InboxTable, events: &[InboxEvent]) -> Markup {
+fn event_table(inbox_table: InboxTable, events: &[InboxEvent]) -> Html {
     let rows = events.iter().map(|event| {
         [
             id_link(
@@ -149,7 +150,7 @@ fn event_table(inbox_table: InboxTable, events: &[InboxEvent]) -> Markup {
             aggregate_of(event),
             event.aggregate_sequence.map(text).unwrap_or_default(),
             ago(&event.since),
-            error(Some(&event.reason)),
+            error(Some(reason(event))),
         ]
     });
     table(
@@ -166,7 +167,7 @@ fn event_table(inbox_table: InboxTable, events: &[InboxEvent]) -> Markup {
     )
 }
 
-async fn show(ui: Ui, inbox_table: InboxTable, id: Uuid) -> Result<Markup, OperatorError> {
+async fn show(ui: Ui, inbox_table: InboxTable, id: Uuid) -> Result<Html, OperatorError> {
     let (reachable, mut errors) = ui.reachable().await;
     let queries = reachable.iter().map(|(operator, service)| {
         ask(
@@ -196,7 +197,7 @@ async fn show_in_service(
     service: &str,
     inbox_table: InboxTable,
     id: Uuid,
-) -> Result<Vec<Markup>, OperatorError> {
+) -> Result<Vec<Html>, OperatorError> {
     let by_id = InboxFilter {
         selection: admin::Selection::of(vec![id]),
         ..InboxFilter::default()
@@ -214,7 +215,8 @@ async fn show_in_service(
         shown.push(html! {
             h2 { "Subscription " (text(&event.consumer)) " of " (service) }
             (advice(&missing_handlers(operator, [&event]).await?))
-            @if event.unhandled_type.is_none() { (repair_button(ui, retry, &filter)) " " }
+            (earlier_link(earlier_event(operator, [&event]).await?))
+            @if event.can_retry { (repair_button(ui, retry, &filter)) " " }
             @if !event.is_timeout_of(&required) { (repair_button(ui, discard, &filter)) " " }
             @if let Some(id) = event.event_id { "Timeline " (event_link(id)) }
             (fields(&event))

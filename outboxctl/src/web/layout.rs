@@ -4,7 +4,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 
 use super::Ui;
 
@@ -38,7 +38,7 @@ pub(super) async fn error_page(State(ui): State<Ui>, response: Response) -> Resp
     (response.status(), page(&ui, "", title, false, &content)).into_response()
 }
 
-pub(super) fn page(ui: &Ui, path: &str, title: &str, is_live: bool, content: &Markup) -> Markup {
+pub(super) fn page(ui: &Ui, path: &str, title: &str, is_live: bool, content: &Html) -> Html {
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -68,7 +68,7 @@ pub(super) fn page(ui: &Ui, path: &str, title: &str, is_live: bool, content: &Ma
                 }
                 main #content data-live[is_live] tabindex="-1" { (content) }
                 p #paused role="status" hidden { "Updates are paused while you select text or point at a table." }
-                p #connection role="status" hidden { "Disconnected. The data may be stale." }
+                p #connection role="status" hidden { "This page has lost contact with outboxctl, so the present state is unknown." }
             }
         }
     }

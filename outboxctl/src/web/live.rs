@@ -9,7 +9,7 @@ use axum::http::request::Parts;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use futures::{Stream, stream};
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_core::telemetry::error_chain;
 use tokio::time::{sleep, timeout};
 
@@ -17,6 +17,9 @@ use super::{Ui, layout};
 
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+
+/// script.js gives a connection up after ten seconds of silence.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The limit for a whole page. It is above the limits for one database, so that a page which asks
 /// each database by itself can still show the others.
@@ -56,11 +59,16 @@ impl LiveRequest {
         render: impl Fn(Ui) -> R + Send + Sync + 'static,
     ) -> Response
     where
-        R: Future<Output = Result<Markup, E>> + Send + 'static,
+        R: Future<Output = Result<Html, E>> + Send + 'static,
         E: Into<Box<dyn Error + Send + Sync>> + 'static,
     {
         if self.wants_changes {
-            let events = Sse::new(changes(ui, render)).keep_alive(KeepAlive::default());
+            // An event, because script.js cannot see the usual comment.
+            let heartbeat = Event::default().event("alive").data("yes");
+            let heartbeat = KeepAlive::new()
+                .event(heartbeat)
+                .interval(HEARTBEAT_INTERVAL);
+            let events = Sse::new(changes(ui, render)).keep_alive(heartbeat);
             // nginx would otherwise hold the changes back until its buffer is full.
             return ([("x-accel-buffering", "no")], events).into_response();
         }
@@ -74,7 +82,7 @@ fn changes<R, E>(
     render: impl Fn(Ui) -> R + Send + Sync + 'static,
 ) -> impl Stream<Item = Result<Event, !>> + Send
 where
-    R: Future<Output = Result<Markup, E>> + Send + 'static,
+    R: Future<Output = Result<Html, E>> + Send + 'static,
     E: Into<Box<dyn Error + Send + Sync>> + 'static,
 {
     stream::unfold(
@@ -98,8 +106,8 @@ where
 }
 
 async fn content<E: Into<Box<dyn Error + Send + Sync>>>(
-    render: impl Future<Output = Result<Markup, E>>,
-) -> Markup {
+    render: impl Future<Output = Result<Html, E>>,
+) -> Html {
     let reason = match timeout(RENDER_TIMEOUT, render).await {
         Ok(Ok(content)) => return content,
         Ok(Err(error)) => error_chain(&*error.into()),

@@ -1,6 +1,6 @@
 //! The pipeline diagram.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// The colour of a stage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
@@ -22,15 +22,15 @@ pub struct Stage {
     /// Its name.
     pub name: String,
     /// The main number.
-    pub figure: Markup,
+    pub figure: Html,
     /// One line each.
-    pub details: Vec<Markup>,
+    pub details: Vec<Html>,
     /// Its colour.
     pub state: StageState,
 }
 
 /// Draws the stages in order.
-pub fn pipeline(stages: &[Stage]) -> Markup {
+pub fn pipeline(stages: &[Stage]) -> Html {
     html! {
         ol.line {
             @for Stage { name, figure, details, state } in stages {

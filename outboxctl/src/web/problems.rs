@@ -5,7 +5,7 @@ use std::collections::HashSet;
 
 use axum::extract::State;
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_core::admin::{MAX_LISTED, OperatorError};
 
 use super::components::{alerts, escape};
@@ -28,11 +28,11 @@ pub(super) async fn page(State(ui): State<Ui>, request: LiveRequest) -> Response
     request.live(ui, "Problems", render).await
 }
 
-pub(super) fn overview(services: &[ServiceStatus], errors: &[OperatorError]) -> Markup {
+pub(super) fn overview(services: &[ServiceStatus], errors: &[OperatorError]) -> Html {
     notice(services, errors, Length::Overview)
 }
 
-fn notice(services: &[ServiceStatus], errors: &[OperatorError], length: Length) -> Markup {
+fn notice(services: &[ServiceStatus], errors: &[OperatorError], length: Length) -> Html {
     let is_healthy =
         errors.is_empty() && services.iter().all(|service| service.problems.is_empty());
     // A problem that several services can see has no heading, and is listed once.
@@ -60,7 +60,7 @@ fn notice(services: &[ServiceStatus], errors: &[OperatorError], length: Length) 
     }
 }
 
-fn own_problems(service: &ServiceStatus, length: Length) -> Markup {
+fn own_problems(service: &ServiceStatus, length: Length) -> Html {
     let is_own = |problem: &&Problem| problem.shared_subject.is_none();
     let own: Vec<&Problem> = service.problems.iter().filter(is_own).collect();
     let name = &service.database.service;
@@ -72,7 +72,7 @@ fn own_problems(service: &ServiceStatus, length: Length) -> Markup {
     }
 }
 
-fn of_one_kind(problems: &[&Problem], service: &str, length: Length) -> Markup {
+fn of_one_kind(problems: &[&Problem], service: &str, length: Length) -> Html {
     let shown = problems.len().min(length as usize);
     let may_be_more = problems.len() == MAX_LISTED;
     let is_cut = problems.len() > shown || may_be_more;
@@ -92,6 +92,6 @@ fn of_one_kind(problems: &[&Problem], service: &str, length: Length) -> Markup {
     }
 }
 
-fn items(problems: &[&Problem]) -> Markup {
+fn items(problems: &[&Problem]) -> Html {
     html! { @for problem in problems { li { a href=[&problem.link] { (escape(&problem.text)) } } } }
 }

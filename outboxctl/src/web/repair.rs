@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_core::admin::{
     self, DryRun, InboxEvent, InboxFilter, InboxTable, Operator, OperatorError, Resolution,
     Resolved, Selection, State, TimeBound,
@@ -13,10 +13,10 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::Ui;
-use super::components::{escape, table, text};
+use super::components::{earlier_link, escape, table, text};
 use super::filter::Filter;
 use super::report::{RepairReport, impact_table, inbox_report, incident_table};
-use crate::advice::cost_of_discard;
+use crate::advice::{cost_of_discard, earlier_event};
 use crate::format::{self, counted};
 
 const EVENTS_PER_SECOND: u32 = 500;
@@ -45,7 +45,9 @@ pub(super) struct Preview {
     pub repair: Repair,
     pub filter: Filter,
     pub count: i64,
-    pub summary: Markup,
+    pub summary: Html,
+    /// What the operator must know before confirming.
+    pub warnings: Vec<String>,
     target: Target,
 }
 
@@ -148,12 +150,19 @@ impl Preview {
                 dry_run.await?
             }
         };
+        let warnings = match &target {
+            Target::Inbox(selected) if selected.resolution == Resolution::Discard => {
+                cost_of_discard(&operator, &selected.events).await?
+            }
+            _ => Vec::new(),
+        };
         Ok(Self {
             operator,
             repair,
             filter,
             count,
             summary,
+            warnings,
             target,
         })
     }
@@ -174,7 +183,7 @@ impl Preview {
                 .target
                 .execute(ui, &operator, DryRun::Yes, |_| {})
                 .await?;
-            if now.summary.0 != self.summary.0 {
+            if now.summary.into_string() != self.summary.clone().into_string() {
                 return Ok(RepairReport {
                     count: 0,
                     summary: html! { p.error { "The data has changed since the preview. Open the repair again." } },
@@ -184,16 +193,6 @@ impl Preview {
         self.target
             .execute(ui, &operator, DryRun::No, progress)
             .await
-    }
-
-    /// What the operator must know before confirming.
-    pub(super) fn warning(&self) -> Option<String> {
-        match &self.target {
-            Target::Inbox(selected) if selected.resolution == Resolution::Discard => {
-                cost_of_discard(&selected.events)
-            }
-            _ => None,
-        }
     }
 
     /// The address of the list from which the operator has chosen the events.
@@ -283,7 +282,10 @@ impl InboxEvents {
     /// as refused must not change, even if the reason is gone by the time of the confirmation.
     async fn preview(&mut self, operator: &Operator) -> Result<RepairReport, OperatorError> {
         let result = self.resolve(operator, DryRun::Yes, |_| {}).await?;
-        let report = inbox_report(&result, self.events.len());
+        let mut report = inbox_report(&result, self.events.len());
+        let refused = Vec::from_iter(result.refused.iter().map(|(event, _)| event));
+        let earlier = earlier_event(operator, refused).await?;
+        report.summary = html! { (earlier_link(earlier)) (report.summary) };
         self.events = result.resolved;
         Ok(report)
     }

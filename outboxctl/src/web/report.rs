@@ -1,9 +1,10 @@
 //! What a preview or a finished repair shows of the events that it concerns.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_core::admin::{Impact, InboxEvent, Incident, Repaired, Resolved};
 
 use super::components::{aggregate_of, escape, event_link, table, text};
+use crate::advice::reason;
 use crate::format::{self, counted};
 
 /// How many events a summary lists.
@@ -13,7 +14,7 @@ const MAX_ROWS: usize = 100;
 #[derive(Clone)]
 pub(super) struct RepairReport {
     pub count: i64,
-    pub summary: Markup,
+    pub summary: Html,
 }
 
 impl From<Repaired> for RepairReport {
@@ -30,7 +31,7 @@ impl From<Repaired> for RepairReport {
     }
 }
 
-fn changed_meanwhile(count: usize) -> Markup {
+fn changed_meanwhile(count: usize) -> Html {
     html! {
         @if count > 0 {
             p.error { "A service or another operator has dealt with " (format::events(count as i64)) " since the preview." }
@@ -50,13 +51,13 @@ pub(super) fn inbox_report(result: &Resolved, selected: usize) -> RepairReport {
         }
         @if !result.refused.is_empty() {
             h2 { "Refused: " (result.refused.len()) }
-            (event_table(result.refused.iter().map(|(event, reason)| (event, reason))))
+            (event_table(result.refused.iter().map(|(event, reason)| (event, &**reason))))
             @if !result.resolved.is_empty() { h2 { "Accepted: " (result.resolved.len()) } }
         }
-        @if !result.resolved.is_empty() { (event_table(result.resolved.iter().map(|event| (event, &event.reason)))) }
+        @if !result.resolved.is_empty() { (event_table(result.resolved.iter().map(|event| (event, reason(event))))) }
         @if !result.waiting.is_empty() {
             h2 { "Waiting behind them, and next to take effect: " (result.waiting.len()) }
-            (event_table(result.waiting.iter().map(|event| (event, &event.reason))))
+            (event_table(result.waiting.iter().map(|event| (event, reason(event)))))
         }
     };
     RepairReport {
@@ -65,7 +66,7 @@ pub(super) fn inbox_report(result: &Resolved, selected: usize) -> RepairReport {
     }
 }
 
-fn event_table<'a>(events: impl ExactSizeIterator<Item = (&'a InboxEvent, &'a String)>) -> Markup {
+fn event_table<'a>(events: impl ExactSizeIterator<Item = (&'a InboxEvent, &'a str)>) -> Html {
     let count = events.len();
     let rows = events.take(MAX_ROWS).map(|(event, reason)| {
         [
@@ -82,7 +83,7 @@ fn event_table<'a>(events: impl ExactSizeIterator<Item = (&'a InboxEvent, &'a St
     }
 }
 
-pub(super) fn incident_table(incidents: &[Incident]) -> Markup {
+pub(super) fn incident_table(incidents: &[Incident]) -> Html {
     let rows = incidents.iter().map(|incident| {
         [
             text(&incident.kind),
@@ -93,7 +94,7 @@ pub(super) fn incident_table(incidents: &[Incident]) -> Markup {
     table(["Incident", "Stream", "Events"], rows)
 }
 
-pub(super) fn impact_table(impact: &Impact) -> Markup {
+pub(super) fn impact_table(impact: &Impact) -> Html {
     let time = |time: &Option<String>| html! { @if let Some(at) = time { time datetime=(at) { (format::time(at)) } } };
     table(
         ["Type", "Events", "Aggregates", "Oldest", "Newest"],

@@ -4,40 +4,54 @@ const content = document.getElementById("content");
 const connection = document.getElementById("connection");
 const paused = document.getElementById("paused");
 let changes;
+let watchdog;
 // The newest content that the page does not show yet.
 let pending;
 
 function listen() {
-  if (document.hidden) {
-    changes?.close();
-    changes = undefined;
-  } else if (!changes) {
-    changes = new EventSource(location.href);
-    changes.onopen = () => (connection.hidden = true);
-    changes.onerror = () => {
-      connection.hidden = false;
-      // A browser reconnects by itself, but gives up after a response such as a proxy's 502.
-      if (changes.readyState === EventSource.CLOSED) {
-        changes = undefined;
-        setTimeout(listen, 3000);
-      }
-    };
-    changes.onmessage = ({ data }) => {
-      pending = JSON.parse(data);
-      showPending();
-    };
-  }
+  changes?.close();
+  clearTimeout(watchdog);
+  if (document.hidden) return;
+  changes = new EventSource(location.href);
+  changes.onerror = () => (connection.hidden = false);
+  changes.addEventListener("alive", hasContact);
+  changes.onmessage = ({ data }) => {
+    pending = JSON.parse(data);
+    showPending();
+    hasContact();
+  };
+  awaitHeartbeat();
+}
+
+function hasContact() {
+  connection.hidden = true;
+  awaitHeartbeat();
+}
+
+// A connection that hangs reports no error, and a browser stops reconnecting after a proxy's 502.
+// "No problems" would then stay on the page, whatever happens.
+function awaitHeartbeat() {
+  clearTimeout(watchdog);
+  watchdog = setTimeout(() => {
+    connection.hidden = false;
+    listen();
+  }, 10_000);
 }
 
 // Each new event moves the rows below it down. You would then copy or open another event than you
-// meant to. So an update waits while you might do either.
+// meant to. So an update waits while you might do either, unless it reports a new problem.
 function showPending() {
   if (pending === undefined) return;
   const isInUse = !getSelection().isCollapsed || content.querySelector("table:hover a") !== null;
-  paused.hidden = !isInUse;
-  if (isInUse) return;
+  const mustWait = isInUse && alarms(pending) <= alarms(content.innerHTML);
+  paused.hidden = !mustWait;
+  if (mustWait) return;
   show(pending);
   pending = undefined;
+}
+
+function alarms(html) {
+  return html.split(/ role="alert"| class="notice stuck"/).length;
 }
 
 function show(html) {

@@ -2,7 +2,7 @@
 
 use axum::extract::{Query, State};
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_core::admin::{EventRow, Operator, OperatorError};
 use serde::Deserialize;
 
@@ -43,7 +43,7 @@ pub(super) async fn page(
         .await
 }
 
-async fn render(ui: Ui, subject: String) -> Result<Markup, OperatorError> {
+async fn render(ui: Ui, subject: String) -> Result<Html, OperatorError> {
     let (reachable, errors) = ui.reachable().await;
     let operators: Vec<&Operator> = reachable
         .into_iter()
@@ -98,7 +98,7 @@ fn last<T>(items: &[T], count: usize) -> &[T] {
     &items[items.len().saturating_sub(count)..]
 }
 
-fn excerpt_note(which: &str, shown: usize, total: usize) -> Markup {
+fn excerpt_note(which: &str, shown: usize, total: usize) -> Html {
     html! {
         @if total > shown {
             p.quiet { "These are the " (which) " " (shown) " of " (total) ". " code { "outboxctl show" } " lists all of one aggregate." }
@@ -106,7 +106,7 @@ fn excerpt_note(which: &str, shown: usize, total: usize) -> Markup {
     }
 }
 
-fn wait_row(ui: &Ui, wait: &Wait) -> [Markup; 4] {
+fn wait_row(ui: &Ui, wait: &Wait) -> [Html; 4] {
     let repair = match &wait.remedy {
         Some(Remedy::Requeue(id)) => {
             repair_button(ui, Repair::Requeue, &Filter::of(&wait.service, id))
@@ -117,7 +117,8 @@ fn wait_row(ui: &Ui, wait: &Wait) -> [Markup; 4] {
         Some(Remedy::Retry { table, id, .. }) => {
             html! { a href={ "/" (table) "/" (id) } { "Inspect and retry" } }
         }
-        None => Markup::default(),
+        Some(Remedy::Advice(advice)) => text(advice),
+        None => Html::default(),
     };
     [
         text(&wait.event_type),
@@ -127,7 +128,7 @@ fn wait_row(ui: &Ui, wait: &Wait) -> [Markup; 4] {
     ]
 }
 
-fn timeouts_table(timeline: &Timeline) -> Markup {
+fn timeouts_table(timeline: &Timeline) -> Html {
     let timeouts = timeline.databases.iter().flat_map(|history| {
         let timeouts = history.timeouts.iter();
         timeouts.map(|scheduled| (&history.service, scheduled))
@@ -145,7 +146,7 @@ fn timeouts_table(timeline: &Timeline) -> Markup {
 }
 
 /// The steps, each with the time since the first.
-fn steps(timeline: &Timeline) -> Markup {
+fn steps(timeline: &Timeline) -> Html {
     let started_at = timeline.steps.iter().find_map(|step| step.at);
     html! {
         (excerpt_note("last", MAX_STEPS, timeline.steps.len()))
@@ -170,11 +171,11 @@ fn steps(timeline: &Timeline) -> Markup {
     }
 }
 
-fn payload(ui: &Ui, service: &str, event: &EventRow) -> Markup {
+fn payload(ui: &Ui, service: &str, event: &EventRow) -> Html {
     let repair_button = match event.state.as_str() {
         "failed" => repair_button(ui, Repair::Requeue, &Filter::of(service, event.event_id)),
         "published" => repair_button(ui, Repair::Replay, &Filter::of(service, event.event_id)),
-        _ => Markup::default(),
+        _ => Html::default(),
     };
     html! {
         details id=(event.event_id) {

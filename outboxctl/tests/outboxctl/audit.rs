@@ -186,7 +186,7 @@ async fn a_shorter_outbox_retention_is_named_as_the_cause_of_rows_without_events
     retain_one_day(&outbox).await;
 
     let causes = likely_causes(&ctl, "row_without_event").await;
-    assert!(causes.contains("OUTBOX_RETENTION of 14days"), "{causes}");
+    assert!(causes.contains("OUTBOX_RETENTION of 14d"), "{causes}");
     let text = ctl.run(&["audit", "--audit-recheck-delay=1ms"]).await;
     assert!(text.out.contains("OUTBOX_RETENTION"), "{text:?}");
 
@@ -214,7 +214,7 @@ async fn a_shorter_outbox_retention_is_named_only_for_messages_that_are_older_th
     )
     .await;
     let causes = likely_causes(&ctl, "publication_without_event").await;
-    assert!(causes.contains("OUTBOX_RETENTION of 14days"), "{causes}");
+    assert!(causes.contains("OUTBOX_RETENTION of 14d"), "{causes}");
 }
 
 #[tokio::test]

@@ -62,6 +62,31 @@ async fn a_key_is_found_in_upper_case_and_by_the_digits_that_the_web_ui_shows() 
 }
 
 #[tokio::test]
+async fn each_list_says_how_to_find_another_kind_of_id() {
+    let (outbox, ctl) = published_outbox(0).await;
+    let key = Uuid::now_v7();
+    let event = outbox.append(key, 1).await;
+    add_unfinished_work(&ctl, key).await;
+
+    for list in ["list", "parked list", "dead-letters list", "timeouts list"] {
+        for (wrong, advice) in [
+            (key.to_string(), "write --aggregate before it".to_owned()),
+            (format!("thing/{key}"), "with --aggregate".to_owned()),
+            (
+                format!("--aggregate={event}"),
+                format!("outboxctl show {event}"),
+            ),
+        ] {
+            let output = ctl
+                .run(&Vec::from_iter(list.split(' ').chain([&*wrong])))
+                .await;
+            let printed = format!("{}{}", output.out, output.err).replace('\n', " ");
+            assert!(printed.contains(&advice), "{list} {wrong}: {printed}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_name_that_exists_as_typed_finds_only_its_own_aggregate() {
     let (_outbox, ctl) = published_outbox(0).await;
     let lower = Uuid::from_u128(0xdead_beef).to_string();

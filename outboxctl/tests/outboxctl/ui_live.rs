@@ -74,11 +74,34 @@ async fn a_page_reconnects_after_a_proxy_has_responded_with_502() {
     timeout(WAIT_TIMEOUT, has_refused.cancelled())
         .await
         .unwrap();
-    browser.shows("Disconnected").await;
+    browser.shows("has lost contact").await;
     proxy.redirect(direct.port().unwrap());
 
     let event = outbox.append(Uuid::now_v7(), 1).await;
     browser.finds(&format!("td a[href*='{event}']")).await;
+    browser.finds("#connection[hidden]").await;
+    browser.close().await;
+}
+
+#[tokio::test]
+#[ignore = "needs Chromium"]
+async fn a_page_says_that_its_connection_hangs_and_shows_an_outage_despite_a_selection() {
+    let browser = Browser::start().await;
+    let (outbox, ctl) = published_outbox(1).await;
+    let ui = UiServer::start(&ctl, &[]).await;
+    let (url, proxy) = Proxy::of(&ui.url("/flow")).await.unwrap();
+    browser.open(url).await;
+    browser.shows("No problems").await;
+    let select = "getSelection().selectAllChildren(document.querySelector('nav a'))";
+    browser.run_script(select).await;
+
+    proxy.hold(true);
+    browser.shows("has lost contact").await;
+    browser.save_screenshot("lost-contact").await;
+    run(&outbox.db, "ALTER TABLE outbox_deliveries RENAME TO gone").await;
+    proxy.hold(false);
+
+    browser.shows("Action required").await;
     browser.finds("#connection[hidden]").await;
     browser.close().await;
 }

@@ -1,11 +1,11 @@
-//! Events that wait for a handler, in the CLI and in the web UI.
+//! Events that wait for a handler or for an earlier event, in the CLI and in the web UI.
 
 use test_support::outboxctl::{Ctl, snapshot};
 use test_support::things::{TestOutbox, run};
 use test_support::ui_server::{UiServer, WITH_CHANGES};
 
 use crate::support::{assert_contains, load_page};
-use crate::ui_support::{insert_parked, ledger};
+use crate::ui_support::{insert_dead_letters, insert_parked, ledger};
 
 const REASON: &str = "no running release handles GiftWrapped in version 1";
 const ADVICE: &str = "outboxctl ignore GiftWrapped --subscription ledger";
@@ -58,8 +58,8 @@ async fn no_handler_counts_as_missing_until_an_instance_has_seen_the_event() {
     // The code may well ignore the type.
     let status = ctl.run(&["status"]).await.out;
     assert!(!status.contains(ADVICE), "{status}");
-    ctl.json(&["parked", "retry", "--type", "GiftWrapped", "--yes"])
-        .await;
+    let retry = ctl.run(&["parked", "retry", "--type", "GiftWrapped"]).await;
+    assert_contains(&retry.out, &["would retry 0", "its first attempt is due"]);
 
     run(
         &outbox.db,
@@ -118,10 +118,45 @@ async fn the_web_ui_gives_the_advice_in_place_of_a_retry() {
         assert!(page.contains(ADVICE) && !page.contains("Retry"), "{page}");
     }
 
-    insert_parked(&outbox.db, "d", 2, 2).await;
+    let advice = "with the database of things: outboxctl ignore GiftWrapped";
+    assert_contains(&load_page(&ui, "/timeline?of=thing/a").await, &[advice]);
+    assert_contains(&ctl.run(&["show", "thing/a"]).await.out, &[ADVICE]);
+
+    insert_parked(&outbox.db, "d", 1, 1).await;
+    let failed = "UPDATE parked_events SET reason = 'retry', next_attempt_at = 'tomorrow' WHERE aggregate_id = 'd'";
+    run(&outbox.db, failed).await;
     assert_contains(&load_page(&ui, "/parked").await, &["Retry all"]);
     let preview = load_page(&ui, "/change?service=things&repair=retry-parked").await;
     assert_contains(&preview, &["Retry 1<", "Refused: 5"]);
+}
+
+#[tokio::test]
+async fn a_retry_behind_a_dead_letter_is_refused_and_leads_to_that_dead_letter() {
+    let (outbox, ctl) = ledger().await;
+    insert_dead_letters(&outbox.db, 42, 42).await;
+    insert_parked(&outbox.db, "0042", 2, 3).await;
+    let earlier = &ctl.json(&["dead-letters", "list"]).await[0]["dead_letter_id"];
+    let earlier = earlier.as_str().unwrap();
+    let later = &ctl.json(&["parked", "list"]).await[1]["event_id"];
+    let later = later.as_str().unwrap();
+
+    let before = snapshot(&outbox.db).await;
+    let retry = ctl.run(&["parked", "retry", later, "--yes"]).await;
+    assert_eq!((retry.code, snapshot(&outbox.db).await), (1, before));
+    let command = format!("outboxctl dead-letters show {earlier}");
+    assert_contains(&retry.out, &["retrying 0", &command]);
+
+    let ui = UiServer::start(&ctl, &WITH_CHANGES).await;
+    let preview = format!("/change?service=things&repair=retry-parked&of={later}");
+    for path in [preview, format!("/parked/{later}")] {
+        let page = load_page(&ui, &path).await;
+        assert_contains(&page, &[&format!("href=\"/dead-letters/{earlier}\"")]);
+        assert!(
+            !page.contains("Retry…") && !page.contains("Retry 1"),
+            "{page}"
+        );
+    }
+    assert_contains(&load_page(&ui, "/parked").await, &["waits for an earlier"]);
 }
 
 #[tokio::test]

@@ -6,6 +6,7 @@ use std::time::Duration;
 use e2e_tests::{MockGateway, Pair, Reply};
 use test_support::outboxctl::CtlOutput;
 use test_support::rows::run;
+use test_support::ui_server::{UiServer, WITH_CHANGES};
 use test_support::{await_rows, new_database};
 use uuid::Uuid;
 
@@ -99,6 +100,22 @@ async fn an_operator_writes_a_charge_without_a_payment_off_once_and_only_with_ye
     let pair = pair(&gateway).start().await;
     let (order, created) = charged_dead_letter(&pair).await;
     await_alert(&pair, order).await;
+    let ctl = payments_ctl(&pair);
+    let ui = UiServer::start(&ctl, &WITH_CHANGES).await;
+    let timeline = format!("/timeline?of={order}");
+    let discard = format!("/change?service=payment-service&repair=discard&of={created}");
+    for path in [&timeline, &discard] {
+        ui.await_text(path, "the customer may have been charged")
+            .await;
+    }
+    for command in [&["show"][..], &["dead-letters", "discard"]] {
+        let printed = ctl
+            .run(&[command, &[&created.to_string()]].concat())
+            .await
+            .out;
+        let words = Vec::from_iter(printed.split_whitespace()).join(" ");
+        assert!(words.contains("may have been charged"), "{printed}");
+    }
 
     let details = [
         &*format!("order:   {order}"),
@@ -108,6 +125,7 @@ async fn an_operator_writes_a_charge_without_a_payment_off_once_and_only_with_ye
         "its event became a dead letter",
     ];
     assert_written_off_once_and_only_with_yes(&pair, created, &details).await;
+    ui.await_text(&timeline, "the charge is written off").await;
 }
 
 #[tokio::test]

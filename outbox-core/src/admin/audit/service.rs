@@ -63,7 +63,7 @@ impl<'a> AuditedService<'a> {
         format!(
             "Some findings are older than every event of {name}, so the likely cause is retention. The audit \
              assumes an OUTBOX_RETENTION of {}. If {name} has or had a shorter one, run the audit again with that value.",
-            humantime::format_duration(self.outbox_retention),
+            crate::admin::format_duration(self.outbox_retention),
             name = self.name,
         )
     }

@@ -156,7 +156,11 @@ async fn count_duplicates(demo: Arc<Demo>, url: String) {
                 .filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok())
                 .sum();
             // After a restart, the counter begins at zero.
-            lock(&demo.figures.effects).duplicates += count.checked_sub(previous).unwrap_or(count);
+            let new = count.checked_sub(previous).unwrap_or(count);
+            // The page presents the count as the effect of its switches.
+            if demo.faults.switches().requests > 0 {
+                lock(&demo.figures.effects).duplicates += new;
+            }
             previous = count;
         }
         sleep(INTERVAL).await;

@@ -1,7 +1,7 @@
 //! The stations that an order and its cancellation pass. Each station shows its own evidence, and
 //! none is inferred from a later one.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use outboxctl::web::{Stage, StageState, event_link};
 use time::OffsetDateTime;
 
@@ -198,6 +198,6 @@ fn with_backlog(mut stage: Stage, count: u64) -> Stage {
     stage
 }
 
-fn notice(text: &str) -> Markup {
+fn notice(text: &str) -> Html {
     html! { b.waits { (text) } }
 }

@@ -3,7 +3,7 @@
 //! A page's address ends in the file's path in the repository, so relative links work unchanged.
 
 use anyhow::{Context, ensure};
-use maud::{Markup, PreEscaped, html};
+use maud::{Html, html};
 use pulldown_cmark::html::push_html;
 use pulldown_cmark::{CodeBlockKind, Event, Options, Parser, Tag, TagEnd};
 use test_support::workspace;
@@ -20,7 +20,7 @@ fn mistakes() -> impl Iterator<Item = (&'static str, &'static str)> {
 }
 
 /// Every mistake, with a link to its section.
-pub fn list() -> Markup {
+pub fn list() -> Html {
     html! {
         h2 { "Simpler programs do lose orders" }
         p {
@@ -36,7 +36,7 @@ pub fn list() -> Markup {
 }
 
 /// Renders the file at `path` in the repository.
-pub fn page(path: &str) -> anyhow::Result<Markup> {
+pub fn page(path: &str) -> anyhow::Result<Html> {
     let is_inside = path
         .split('/')
         .all(|part| !part.is_empty() && !part.starts_with('.'));
@@ -60,7 +60,7 @@ fn is_shown(path: &str) -> bool {
     [".md", ".rs", ".sql"].iter().any(|end| path.ends_with(end))
 }
 
-fn markdown(text: &str) -> Markup {
+fn markdown(text: &str) -> Html {
     let mut events: Vec<Event<'_>> = Parser::new_ext(text, Options::ENABLE_TABLES).collect();
     for index in 0..events.len() {
         if let [Event::Start(Tag::Heading { id, .. }), rest @ ..] = &mut events[index..] {
@@ -93,7 +93,7 @@ fn markdown(text: &str) -> Markup {
     }
     let mut page = String::new();
     push_html(&mut page, events.into_iter());
-    PreEscaped(page)
+    Html::from_already_escaped(page)
 }
 
 /// The anchor that GitHub gives the heading whose content begins with `events`.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use e2e_tests::Tally;
-use maud::{Markup, html};
+use maud::{Html, html};
 use outboxctl::web::pipeline;
 use strum::VariantArray;
 use tokio::time::timeout;
@@ -19,7 +19,7 @@ use crate::stack::LONG_PENDING_TIME;
 const DATABASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Waits for nothing that a switch can break, because a slow page is refreshed less often.
-pub async fn render(demo: Arc<Demo>) -> anyhow::Result<Markup> {
+pub async fn render(demo: Arc<Demo>) -> anyhow::Result<Html> {
     let newest = demo.shop.newest();
     let path = path(&demo, newest.as_ref()).await;
     Ok(html! {
@@ -48,7 +48,7 @@ pub async fn render(demo: Arc<Demo>) -> anyhow::Result<Markup> {
     })
 }
 
-fn buttons(newest: Option<&Newest>) -> Markup {
+fn buttons(newest: Option<&Newest>) -> Html {
     let can_cancel = newest.is_some_and(|newest| newest.id.is_some());
     html! {
         form.buttons method="post" action="/order" {
@@ -61,7 +61,7 @@ fn buttons(newest: Option<&Newest>) -> Markup {
     }
 }
 
-fn verdict(tally: Option<&Tally>) -> Markup {
+fn verdict(tally: Option<&Tally>) -> Html {
     let figures = [
         ("orders", tally.map(|tally| tally.orders), false),
         ("in flight", tally.map(|tally| tally.in_flight), false),
@@ -82,7 +82,7 @@ fn verdict(tally: Option<&Tally>) -> Markup {
 }
 
 /// The stations of the newest order, and those of its cancellation.
-async fn path(demo: &Demo, newest: Option<&Newest>) -> Markup {
+async fn path(demo: &Demo, newest: Option<&Newest>) -> Html {
     let mut journey = Journey::default();
     if let Some(id) = newest.and_then(|newest| newest.id) {
         let read = Journey::read(&demo.databases, &demo.gateway, id);
@@ -106,7 +106,7 @@ async fn path(demo: &Demo, newest: Option<&Newest>) -> Markup {
     }
 }
 
-fn heading(Newest { amount, id, .. }: &Newest, journey: &Journey) -> Markup {
+fn heading(Newest { amount, id, .. }: &Newest, journey: &Journey) -> Html {
     let completed_at = journey.outcome.as_ref().and_then(|event| event.applied_at);
     let took = completed_at
         .zip(journey.created.as_ref())
@@ -127,7 +127,7 @@ fn heading(Newest { amount, id, .. }: &Newest, journey: &Journey) -> Markup {
 }
 
 /// What has become of the customer's latest request.
-fn progress(newest: &Newest) -> Markup {
+fn progress(newest: &Newest) -> Html {
     let request = if newest.id.is_some() {
         "cancellation"
     } else {
@@ -145,7 +145,7 @@ fn progress(newest: &Newest) -> Markup {
     }
 }
 
-fn switches(switches: &Switches, effects: &Effects) -> Markup {
+fn switches(switches: &Switches, effects: &Effects) -> Html {
     html! {
         h2 { "Break it" }
         // The number makes each request change the page, which ends the `aria-busy` of try.js.
@@ -176,7 +176,7 @@ fn switches(switches: &Switches, effects: &Effects) -> Markup {
 }
 
 /// The evidence for the faults that would otherwise pass unseen.
-fn effect(fault: Fault, switches: &Switches, effects: &Effects) -> Markup {
+fn effect(fault: Fault, switches: &Switches, effects: &Effects) -> Html {
     html! {
         @match fault {
             Fault::RollBackBroker if effects.republished > 0 => {
