@@ -8,7 +8,7 @@
 
 services:
   prometheus:
-    image: prom/prometheus:v3.13.2
+    image: prom/prometheus:v3.13.7
     profiles: [observability]
     restart: unless-stopped
     volumes:
@@ -18,7 +18,7 @@ services:
       - 127.0.0.1:${PROMETHEUS_PORT:-9090}:9090
 
   grafana:
-    image: grafana/grafana:12.4.9
+    image: grafana/grafana:12.4.18
     profiles: [observability]
     restart: unless-stopped
     environment:

@@ -2,7 +2,8 @@
 //! regions.
 //!
 //! A comment line `dev: NAME` begins a region, and `dev: end` ends it. At the end of a line, the
-//! comment marks this line alone.
+//! comment marks this line alone. With the syntax of a template crate, the template would not compile,
+//! and could have no tests.
 
 use std::collections::BTreeMap;
 use std::str::Lines;

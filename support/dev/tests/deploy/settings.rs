@@ -20,6 +20,7 @@ async fn the_reference_lists_every_setting() -> anyhow::Result<()> {
         ("outboxctl", &["audit"]),
         ("order-service", &[]),
         ("payment-service", &[]),
+        ("payment-service", &["audit"]),
     ] {
         let mut command = Command::new(program(name).await?);
         let help = command
@@ -52,7 +53,9 @@ fn list_item(help: &str) -> Option<(&str, String)> {
     let (text, rest) = rest.split_once(" [env: ")?;
     let (variable, details) = rest.lines().next()?.split_once(']')?;
     let variable = variable.trim_end_matches('=');
-    assert_eq!(variable, flag.replace('-', "_").to_uppercase());
+    // The payments' audit says in its help that its flag is shorter.
+    let long = if flag == "since" { "audit-since" } else { flag };
+    assert_eq!(variable, long.replace('-', "_").to_uppercase());
     // Each program has its own ports.
     let details = if flag.ends_with("-addr") { "" } else { details };
     Some((

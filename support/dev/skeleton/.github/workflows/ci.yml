@@ -28,7 +28,7 @@ jobs:
           echo "$CREDENTIALS" >~/.git-credentials
           git config --global credential.helper store
           git config --global "url.https://${CREDENTIALS##*@}/.insteadOf" "ssh://git@${CREDENTIALS##*@}/"
-      - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
+      - uses: Swatinem/rust-cache@d1527c8f67ef9af357290475d4af4b0fab8f12e0 # v2.9.3
       - run: cargo fmt --all --check
       - run: cargo clippy --workspace --all-targets --locked -- -D warnings
       - run: cargo dev sqlx --check
