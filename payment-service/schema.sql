@@ -23,7 +23,7 @@
 --      +------ a write-off -----> written off -- a retry of the event --------+
 --                                                stores a declined payment
 --
--- The table has no column for the state. An intent is written off if `abandoned_at` is set. Otherwise
+-- The table has no column for the state. An intent is written off if `closed_at` is set. Otherwise
 -- its state is "dead letter" if `is_dead_letter` is true, and "open" if that column is false.
 --
 -- An open intent is also deleted if its only call has certainly had no effect, for example because a
@@ -95,7 +95,7 @@ CREATE TABLE payments (
     -- As in charge_intents.
     amount              bigint      NOT NULL,
     currency            text        NOT NULL,
-    ordered_at          timestamptz,
+    ordered_at          timestamptz DEFAULT now(),
     -- The gateway's id of the charge. NULL if the payment was declined without a known charge.
     charge_id           text,
     -- Why the payment is declined, or why the charge of a pending payment is being cancelled.
@@ -276,9 +276,8 @@ CREATE FUNCTION outboxctl_aggregates()
 RETURNS TABLE (table_name text, aggregate_type text, each_event_once boolean, unique_column text)
 LANGUAGE sql AS $$ VALUES ('payments', 'payment', true, 'order_id') $$;
 
--- Returns what the gateway has done for these events, as steps for a timeline, and for the
--- preview of a discard. A payment
--- has the id of the event that asked for it, so the function finds the payments by these ids.
+-- Returns what the gateway has done for these events, for a timeline and for the preview of a discard.
+-- A payment has the id of the event that asked for it, so the function finds the payments by these ids.
 CREATE FUNCTION outboxctl_timeline(event_ids uuid[])
 RETURNS TABLE (event_id uuid, at timestamptz, actor text, description text)
 LANGUAGE sql STABLE AS $$

@@ -1,18 +1,14 @@
 -- Gives the rows of the first releases a form that the present code writes too.
 
 UPDATE payments SET ordered_at = created_at WHERE ordered_at IS NULL;
-UPDATE charge_intents SET ordered_at = created_at WHERE ordered_at IS NULL;
+UPDATE charge_intents SET ordered_at = least(created_at, requested_at) WHERE ordered_at IS NULL;
 
--- Such an intent was closed because the gateway held no money.
-UPDATE charge_intents SET last_error = 'written off' WHERE closed_at IS NOT NULL AND last_error IS NULL;
+-- Such an intent was closed because the gateway held no money, and only waited for retention.
+DELETE FROM charge_intents WHERE closed_at IS NOT NULL AND last_error IS NULL;
 
--- An intent that was abandoned but not closed may still hold money, like that of a dead letter. It
--- stays abandoned only if its order has another intent, because an order can have only one that is open.
-UPDATE charge_intents AS intent
-SET is_dead_letter = true,
-    abandoned_at = (SELECT intent.abandoned_at FROM charge_intents AS other
-                    WHERE other.order_id = intent.order_id AND other.payment_id <> intent.payment_id LIMIT 1)
-WHERE abandoned_at IS NOT NULL AND closed_at IS NULL;
+-- An intent that was abandoned but not closed may still hold money, like that of a dead letter. It stays
+-- abandoned, because a refund may be on its way, and the charge must then not pay for the order.
+UPDATE charge_intents SET is_dead_letter = true WHERE abandoned_at IS NOT NULL AND closed_at IS NULL;
 
 -- A database that has no gateway on record, and has only ever used the sandbox.
 INSERT INTO accepted_gateways (fingerprint, is_sandbox, prepares_charges)
@@ -63,3 +59,6 @@ LANGUAGE sql STABLE AS $$
     ) AS unsettled
     WHERE since < now() - interval '1 hour'
 $$;
+
+-- This comes last, because it locks the table until the commit. NOT NULL would also scan it.
+ALTER TABLE payments ALTER ordered_at SET DEFAULT now();

@@ -131,10 +131,17 @@ impl Account {
         if self.is_sandbox && (history.has_real_gateway || !history.is_blank()) {
             return Err(Refusal::Sandbox);
         }
+        let made_up = ChargeQuery::recorded(Uuid::now_v7(), Some("none"));
         // Right after a move there is no charge to ask for. If that were enough, an instance that
         // still runs with the old settings would undo the move.
         if history.is_blank() && history.moved_at.is_none() {
-            return Ok(());
+            // A mistyped key must not take the place of one that works.
+            let is_wrong_key = history.has_real_gateway
+                && matches!(
+                    self.gateway.look_up(&made_up).await,
+                    Err(GatewayError::WrongKey)
+                );
+            return (!is_wrong_key).ok_or(Refusal::WrongKey);
         }
         // A gateway can keep failing for one charge, for example after it has erased that customer.
         // So we ask for all at once, and the errors count only if they outnumber the missing charges.
@@ -157,7 +164,6 @@ impl Account {
         // The answer for a made-up charge then shows that the gateway works, but has no proof. Without
         // any charge to ask for, that answer is what shows a wrong key.
         if errors.len() <= 1 && missing == 0 {
-            let made_up = ChargeQuery::recorded(Uuid::now_v7(), Some("none"));
             match self.gateway.look_up(&made_up).await {
                 Ok(_) => missing += 1,
                 Err(error) => errors.extend((error == GatewayError::WrongKey).then_some(error)),

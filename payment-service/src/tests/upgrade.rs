@@ -8,13 +8,13 @@ use uuid::Uuid;
 
 use crate::store;
 
-/// The amounts name the rows. The order of intent 4 also has the open intent 5.
+/// The amounts name the rows.
 const OLD_ROWS: &str = "
     INSERT INTO payments (id, order_id, status, amount, currency, charge_id, version, created_at)
     VALUES (lpad('', 32, '0')::uuid, gen_random_uuid(), 'captured', 1, 'EUR', 'sandbox-1', 1, '1970-01-01Z');
     INSERT INTO charge_intents (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence, abandoned_at, closed_at)
-    SELECT gen_random_uuid(), md5(least(amount, 4)::text)::uuid, amount, 'EUR', 'order', 1, abandoned_at, closed_at
-    FROM (VALUES (2, now(), NULL), (3, now(), now()), (4, now(), NULL), (5, NULL, NULL)) AS old (amount, abandoned_at, closed_at)";
+    SELECT gen_random_uuid(), gen_random_uuid(), amount, 'EUR', 'order', 1, abandoned_at, closed_at
+    FROM (VALUES (2, now(), NULL), (3, now(), now()), (4, NULL, NULL)) AS old (amount, abandoned_at, closed_at)";
 
 #[tokio::test]
 async fn the_rows_of_the_first_release_are_read_and_reported() {
@@ -29,10 +29,9 @@ async fn the_rows_of_the_first_release_are_read_and_reported() {
 
     let payment = store::find(&db, Uuid::nil()).await.unwrap().unwrap();
     assert_eq!(payment.ordered_at.unix_timestamp(), 0);
-    let intents = "SELECT amount, ordered_at = created_at, abandoned_at IS NULL, problem IS NOT NULL, last_error IS NOT NULL
+    let intents = "SELECT amount, ordered_at = requested_at, abandoned_at IS NULL, problem IS NOT NULL
                    FROM charge_intents LEFT JOIN outboxctl_problems() USING (payment_id) ORDER BY amount";
-    let expected = ["2,t,t,t,f", "3,t,f,f,t", "4,t,f,t,f", "5,t,t,f,f"];
-    await_rows(&db, intents, &expected).await;
+    await_rows(&db, intents, &["2,t,f,t", "4,t,t,f"]).await;
     let gateways = "SELECT fingerprint FROM accepted_gateways";
     await_rows(&db, gateways, &["sandbox"]).await;
 }

@@ -274,16 +274,19 @@ async fn a_mistyped_later_key_keeps_its_instance_unready_and_cannot_be_confirmed
     let pair = pair(&gateway).payment_setting("GATEWAY_API_KEY", "right");
     let gateway = gateway.with_api_key("right");
     let pair = pair.start().await;
-    paid(&pair).await;
+    await_readiness(&pair.payments[0], 200, "ready").await;
     let settings = [
         ("DATABASE_URL", &*pair.payments_url),
         (URL, gateway.url()),
         ("GATEWAY_API_KEY", "rihgt"),
     ];
 
-    let mistyped = start(&pair, &settings).await;
-
-    await_readiness(&mistyped, 503, "Correct GATEWAY_API_KEY").await;
+    for _ in ["before the first charge", "after it"] {
+        let mistyped = start(&pair, &settings).await;
+        await_readiness(&mistyped, 503, "Correct GATEWAY_API_KEY").await;
+        stop(&mistyped).await;
+        paid(&pair).await;
+    }
     // Right after a move, there is no charge to ask for.
     for moved_at in ["NULL", "now()"] {
         run(
