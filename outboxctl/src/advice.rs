@@ -82,12 +82,18 @@ pub async fn earlier_event(
             ..Selection::default()
         },
         subscription: Some(event.consumer.clone()),
-        limit: Some(1),
+        limit: Some(100),
         ..InboxFilter::default()
     };
+    // The filter also matches the keys of other aggregates that look like this name.
+    let is_earlier = |it: &InboxEvent| {
+        (&it.source, &it.aggregate_type, &it.aggregate_id)
+            == (&event.source, &event.aggregate_type, &event.aggregate_id)
+            && it.aggregate_sequence < event.aggregate_sequence
+    };
     for table in [InboxTable::DeadLetters, InboxTable::Parked] {
-        let first = admin::inbox_events(operator, table, &filter).await?.pop();
-        if let Some(first) = first.filter(|it| it.aggregate_sequence < event.aggregate_sequence) {
+        let found = admin::inbox_events(operator, table, &filter).await?;
+        if let Some(first) = found.into_iter().find(is_earlier) {
             return Ok(Some((table, first)));
         }
     }

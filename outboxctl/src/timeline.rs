@@ -139,7 +139,10 @@ impl Timeline {
             let history = admin::history(operator, subject)
                 .await
                 .map_err(|error| operator.context(error))?;
-            for step in admin::external_steps(operator, &subject.ids)
+            // Only the inbox knows the id of a dead letter's event once retention has emptied the outbox.
+            let received = history.inbox.iter().filter_map(|record| record.event_id);
+            let ids = Vec::from_iter(received.chain(subject.ids.iter().copied()));
+            for step in admin::external_steps(operator, &ids)
                 .await
                 .map_err(|error| operator.context(error))?
             {

@@ -330,7 +330,8 @@ impl Command<'_> {
         for stored in aggregate {
             let refusal = match (self.resolution, &stored.event) {
                 (Resolution::Retry, _) if self.inbox_table == InboxTable::Parked => {
-                    useless_retry(stored.entry, last, !plan.resolved.is_empty())
+                    let retried = plan.resolved.last().and_then(|it| it.aggregate_sequence);
+                    useless_retry(stored.entry, last.max(retried.unwrap_or(0)))
                 }
                 (Resolution::Retry, Err(error)) => {
                     Some(format!("{error}; it can only be discarded"))
@@ -429,14 +430,15 @@ impl Command<'_> {
     }
 }
 
-/// Says why a retry of this parked event would change nothing. Its aggregate is at sequence `last`.
-fn useless_retry(entry: &InboxEvent, last: i64, follows_a_retry: bool) -> Option<String> {
+/// Says why a retry of this parked event would change nothing. The events of its aggregate up to
+/// `last` have taken effect, or are being retried.
+fn useless_retry(entry: &InboxEvent, last: i64) -> Option<String> {
     let is_next = entry.aggregate_sequence <= Some(last + 1);
     let obstacle = match (&entry.unhandled_type, &entry.next_attempt_at) {
         _ if entry.can_retry => return None,
         (Some(name), _) => &format!("it waits for a handler of {name}"),
-        (None, Some(_)) => "its first attempt is due already",
-        (None, None) if is_next || follows_a_retry => return None,
+        (None, Some(_)) => "its first attempt is due or has begun",
+        (None, None) if is_next => return None,
         (None, None) => "it waits for an earlier event of its aggregate",
     };
     Some(format!("{obstacle}, so a retry changes nothing"))

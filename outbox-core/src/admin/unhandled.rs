@@ -36,7 +36,8 @@ pub async fn unhandled(operator: &Operator) -> Result<Vec<Unhandled>, OperatorEr
 /// A subquery with the rows of `parked_events`, and these further columns:
 ///
 /// - `unhandled_type` and `unhandled_version` name the missing handler for which the row waits, or are NULL.
-/// - `can_retry` is false if the row waits for a handler or an earlier event, or is due for its first attempt.
+/// - `can_retry` is false if the row waits for a handler or an earlier event, or if its first attempt is
+///   due or has begun.
 /// - `explanation` is the reason for an operator, followed by the last error.
 ///
 /// The database does not know which types the code ignores. But an instance skips such an event within
@@ -60,7 +61,8 @@ macro_rules! explained_parked_events {
         )
     )
     SELECT event.*, unhandled.event_type AS unhandled_type, unhandled.event_version AS unhandled_version,
-           unhandled.event_type IS NULL AND next_attempt_at IS NOT NULL AND (reason <> 'ready' OR next_attempt_at > now()) AS can_retry,
+           unhandled.event_type IS NULL AND next_attempt_at IS NOT NULL
+               AND (reason <> 'ready' OR next_attempt_at > now() AND lease_id IS NULL) AS can_retry,
            concat_ws(': ', coalesce(
                CASE WHEN next_attempt_at IS NULL THEN 'behind an earlier event, because ' ELSE '' END
                    || 'no running release handles ' || unhandled.event_type || ' in version ' || unhandled.event_version,

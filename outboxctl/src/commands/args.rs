@@ -3,6 +3,7 @@
 use outbox_core::admin::{self, DryRun, Operator, OperatorError, Selection, TimeBound};
 use service_kit::config::duration;
 use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 use uuid::Uuid;
 
 use crate::format::shell_word;
@@ -99,31 +100,30 @@ pub fn parse_id(text: &str) -> Result<Uuid, &'static str> {
 
 /// Says how to go on if nothing has these ids or this aggregate, because all kinds of id look alike.
 pub fn other_kind_of_id(ids: Option<&[Uuid]>, aggregate: Option<&str>) -> Option<String> {
-    let (advice, typed) = match (ids.and_then(<[Uuid]>::first), aggregate) {
-        (Some(id), _) => (
-            format!(
-                "If {id} is the id of an aggregate, such as an order, write --aggregate before it."
-            ),
-            id.to_string(),
+    Some(match ids.and_then(<[Uuid]>::first) {
+        Some(id) => format!(
+            "If {id} is the id of an aggregate, such as an order, write --aggregate before it. \
+             To search for any kind of id: outboxctl show {id}"
         ),
-        (None, typed) => (
-            "--aggregate takes no id of an event or a request.".to_owned(),
-            shell_word(typed?),
+        None => format!(
+            "To search for any kind of id, and in every table: outboxctl show {}",
+            shell_word(aggregate?)
         ),
-    };
-    Some(format!(
-        "{advice} To search for any kind of id: outboxctl show {typed}"
-    ))
+    })
 }
 
 fn parse_time(text: &str) -> Result<TimeBound, String> {
+    // jiff ends a day before 9999-12-31, which people write for "no end".
+    if let Ok(time) = OffsetDateTime::parse(text, &Rfc3339) {
+        return Ok(TimeBound::At(time));
+    }
     // The web UI ends a time with "UTC".
     if let Ok(time) = text.trim().replace(" UTC", "Z").parse::<jiff::Timestamp>() {
         let time = OffsetDateTime::from_unix_timestamp_nanos(time.as_nanosecond());
         return time.map(TimeBound::At).map_err(|error| error.to_string());
     }
     duration(text).map(TimeBound::Ago).map_err(|_| {
-        "must be a time such as 2026-01-31T12:00:00Z, or an age such as 30m, 2h or 7d".to_owned()
+        "must be a time with an offset, such as 2026-01-31T12:00:00Z, or an age such as 30m, 2h or 7d".to_owned()
     })
 }
 
@@ -149,6 +149,7 @@ mod tests {
             let epoch = TimeBound::At(OffsetDateTime::UNIX_EPOCH);
             assert_eq!(parse_time(time), Ok(epoch), "{time}");
         }
+        assert!(parse_time("9999-12-31T23:59:59Z").is_ok());
         for wrong in [
             "",
             "yesterday",

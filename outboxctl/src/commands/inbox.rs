@@ -208,7 +208,14 @@ async fn resolve(
     output.excerpt(&result.refused, |output, refused| {
         for (event, reason) in refused {
             let id = event.event_id.unwrap_or(event.id);
-            output.problem(format!("{id} in {}: {reason}", event.consumer));
+            let line = format!("{id} in {}: {reason}", event.consumer);
+            // In a backlog, each filter matches events that only wait their turn. That is no failure.
+            let waits_its_turn = !event.can_retry && event.unhandled_type.is_none();
+            if waits_its_turn && resolution == Resolution::Retry && filter.selection.ids.is_none() {
+                output.warning(line);
+            } else {
+                output.problem(line);
+            }
         }
     });
     let refused = || result.refused.iter().map(|(event, _)| event);
@@ -217,6 +224,11 @@ async fn resolve(
             "To see the earlier event: outboxctl {table} show {}",
             earlier.id
         ));
+    } else if let Some(event) = refused().find(|event| !event.can_retry) {
+        output.line(format!(
+            "To see what it waits for: outboxctl show {}",
+            event.id
+        ));
     }
     for advice in missing_handlers(operator, refused()).await? {
         output.warning(advice);
@@ -224,7 +236,9 @@ async fn resolve(
     for id in &result.unknown {
         output.problem(format!("no {} has the id {id}", noun(inbox_table)));
     }
-    output.hint(other_kind_of_id(Some(&result.unknown), None));
+    let has_match = !(result.resolved.is_empty() && result.refused.is_empty());
+    let unmatched = filter.selection.aggregate.as_deref().filter(|_| !has_match);
+    output.hint(other_kind_of_id(Some(&result.unknown), unmatched));
     Ok(output)
 }
 

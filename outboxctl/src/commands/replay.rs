@@ -5,7 +5,7 @@ use outbox_core::admin::{self, DryRun, Operator, OperatorError};
 use serde_json::json;
 use uuid::Uuid;
 
-use super::args::{Confirm, Selector, parse_id};
+use super::args::{Confirm, Selector, other_kind_of_id, parse_id};
 use super::progress::{Progress, cancel_on_signal};
 use crate::format::events;
 use crate::output::Output;
@@ -81,6 +81,7 @@ impl ReplayArgs {
                 output.problem(format!("{id} is not published"));
             }
         }
+        output.hint(other_kind_of_id(Some(&unknown), None));
         Ok(output)
     }
 }

@@ -143,6 +143,8 @@ async fn a_retry_behind_a_dead_letter_is_refused_and_leads_to_that_dead_letter()
     let before = snapshot(&outbox.db).await;
     let retry = ctl.run(&["parked", "retry", later, "--yes"]).await;
     assert_eq!((retry.code, snapshot(&outbox.db).await), (1, before));
+    let all = ctl.json(&["parked", "retry", "--all", "--yes"]).await;
+    assert_eq!(all["result"]["refused"].as_array().unwrap().len(), 2);
     let command = format!("outboxctl dead-letters show {earlier}");
     assert_contains(&retry.out, &["retrying 0", &command]);
 

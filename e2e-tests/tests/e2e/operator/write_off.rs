@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use e2e_tests::{MockGateway, Pair, Reply};
-use test_support::outboxctl::CtlOutput;
+use test_support::outboxctl::{CtlOutput, uuid};
 use test_support::rows::run;
 use test_support::ui_server::{UiServer, WITH_CHANGES};
 use test_support::{await_rows, new_database};
@@ -104,7 +104,9 @@ async fn an_operator_writes_a_charge_without_a_payment_off_once_and_only_with_ye
     let ui = UiServer::start(&ctl, &WITH_CHANGES).await;
     let timeline = format!("/timeline?of={order}");
     let discard = format!("/change?service=payment-service&repair=discard&of={created}");
-    for path in [&timeline, &discard] {
+    let listed = ctl.json(&["dead-letters", "list"]).await;
+    let of_dead_letter = format!("/timeline?of={}", uuid(&listed[0]["dead_letter_id"]));
+    for path in [&timeline, &of_dead_letter, &discard] {
         ui.await_text(path, "the customer may have been charged")
             .await;
     }
