@@ -204,15 +204,16 @@ $$;
 --     CREATE CONSTRAINT TRIGGER rows_have_events AFTER INSERT ON orders
 --     INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION outbox_require_events('order');
 --     CREATE CONSTRAINT TRIGGER versions_have_events AFTER UPDATE ON orders INITIALLY DEFERRED
---     FOR EACH ROW WHEN (NEW.version <> OLD.version) EXECUTE FUNCTION outbox_require_events('order');
+--     FOR EACH ROW WHEN (NEW.version IS DISTINCT FROM OLD.version) EXECUTE FUNCTION outbox_require_events('order');
 --
 -- `UPDATE OF version` would miss a version that another trigger has raised. The function has its owner's
 -- rights, because PostgreSQL 18 runs it under the role that has changed the row.
 CREATE FUNCTION outbox_require_events() RETURNS trigger
 LANGUAGE plpgsql SECURITY DEFINER SET enable_seqscan = off SET jit = off SET search_path = public, pg_temp AS $$
 DECLARE
-    -- A cast could run a function of the table's owner with our rights, which `format` cannot.
-    key         text   := format('%s', NEW.id);
+    -- A cast could run a function of the table's owner with our rights, which `format` cannot. But
+    -- `format` keeps the padding of a char(n).
+    key         text   := rtrim(format('%s', NEW.id), CASE pg_typeof(NEW.id) WHEN 'bpchar'::regtype THEN ' ' ELSE '' END);
     new_version bigint := nullif(format('%s', NEW.version), '');
     -- An inserted row has no OLD.
     old_version bigint := coalesce(nullif(format('%s', OLD.version), ''), '0');

@@ -3,8 +3,9 @@
 CREATE OR REPLACE FUNCTION outbox_require_events() RETURNS trigger
 LANGUAGE plpgsql SECURITY DEFINER SET enable_seqscan = off SET jit = off AS $$
 DECLARE
-    -- A cast could run a function of the table's owner with our rights, which `format` cannot.
-    key         text   := format('%s', NEW.id);
+    -- A cast could run a function of the table's owner with our rights, which `format` cannot. But
+    -- `format` keeps the padding of a char(n).
+    key         text   := rtrim(format('%s', NEW.id), CASE pg_typeof(NEW.id) WHEN 'bpchar'::regtype THEN ' ' ELSE '' END);
     new_version bigint := nullif(format('%s', NEW.version), '');
     -- An inserted row has no OLD.
     old_version bigint := coalesce(nullif(format('%s', OLD.version), ''), '0');

@@ -133,6 +133,11 @@ impl Default for StreamConfig {
 }
 
 impl StreamConfig {
+    /// Returns false for a mere default, which must not overrule an administrator.
+    pub(crate) fn has_chosen_age(&self) -> bool {
+        self.is_max_age_set || self.max_age != Self::default().max_age
+    }
+
     /// Fails if a setting is invalid, or if two settings contradict each other.
     #[doc(hidden)]
     pub fn check(&self) -> Result<(), ConfigError> {

@@ -17,7 +17,9 @@ use crate::config::StreamConfig;
 pub(crate) fn difference(stream: &Stream, wanted: &StreamConfig) -> Option<String> {
     let actual = &stream.cached_info().config;
     let mut flags = Vec::new();
-    if max_age(stream) != wanted.max_age {
+    // Advice to lower the age to a mere default would delete what an administrator has chosen to keep.
+    let age = max_age(stream);
+    if age < wanted.max_age || (age > wanted.max_age && wanted.has_chosen_age()) {
         flags.push(format!("--max-age {:?}", wanted.max_age));
     }
     // The CLI refuses a number of bytes from 2 GiB on, and reads "MB" as MiB. The broker writes -1 for

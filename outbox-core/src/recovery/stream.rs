@@ -22,7 +22,6 @@ use uuid::Uuid;
 
 use super::check::{Check, ReconcileError, clear_stale_failures, while_connected};
 use super::holes::HoleCheck;
-use crate::config::StreamConfig;
 use crate::db::incidents::{self, IncidentKind, LostRange};
 use crate::db::{Timestamp, column, execute_indexed, interval, with_db_timeout};
 use crate::nats::broker::BrokerError;
@@ -70,9 +69,10 @@ impl StreamCheck {
         let Some(wanted) = &self.stream.config else {
             return Ok(());
         };
-        // A default must not overrule an administrator who has limited the stream.
-        let is_set = wanted.is_max_age_set || wanted.max_age != StreamConfig::default().max_age;
-        if is_set && max_age(&stream) < wanted.max_age && !self.has_asked_for_max_age {
+        if wanted.has_chosen_age()
+            && max_age(&stream) < wanted.max_age
+            && !self.has_asked_for_max_age
+        {
             let (broker, name) = (self.stream.broker(), &self.stream.spec().name);
             // This stores what has expired under the old age, which would otherwise look purged.
             report_purge(&self.db, &stream).await?;

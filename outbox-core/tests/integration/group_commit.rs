@@ -73,6 +73,7 @@ const THINGS: &str = "
     BEGIN
         IF NEW.name = 'deferred' THEN RAISE check_violation; END IF;
         IF NEW.name = 'cancelled' THEN RAISE query_canceled; END IF;
+        IF NEW.name = 'XX000' THEN RAISE internal_error; END IF;
         IF NEW.name = 'fatal' THEN PERFORM pg_terminate_backend(pg_backend_pid()), pg_sleep(30); END IF;
         WHILE NEW.name = 'slow' AND NOT EXISTS (SELECT FROM releases) LOOP PERFORM pg_sleep(0.01); END LOOP;
         RETURN NULL;
@@ -371,6 +372,8 @@ async fn a_group_that_may_have_committed_is_not_repeated() {
         ["a", "fails-late"],
         ["b", "panics-late"],
         ["hides-its-error", "fatal"],
+        // A pooler sends this code even after a successful commit.
+        ["hides-its-error", "XX000"],
     ] {
         let things = Things::new(&db);
         for result in things.submit_all(&names).await {

@@ -440,14 +440,14 @@ async fn serializable_transactions_on_different_aggregates_do_not_conflict() {
 }
 
 #[tokio::test]
-async fn a_key_may_have_any_collation() {
+async fn a_key_may_have_padding_and_any_collation() {
     let db = TestOutbox::new().await.db;
     let products = "
-        CREATE TABLE products (id text COLLATE ucs_basic, version bigint);
+        CREATE TABLE products (id char(8) COLLATE ucs_basic, version bigint);
         CREATE CONSTRAINT TRIGGER has_events AFTER INSERT OR UPDATE OF version ON products
         INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION outbox_require_events('product');
         INSERT INTO products VALUES ('A-1', 2);
-        SELECT outbox_append('product', id, NULL, 'Changed', '{}') FROM products, generate_series(1, 2)";
+        SELECT outbox_append('product', id::text, NULL, 'Changed', '{}') FROM products, generate_series(1, 2)";
 
     run(&db, products).await;
 

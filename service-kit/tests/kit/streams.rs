@@ -272,10 +272,15 @@ async fn a_deploy_raises_the_streams_age_where_it_may_and_shows_each_other_diffe
 
 #[tokio::test]
 async fn only_an_age_that_somebody_has_set_changes_a_stream() {
-    for (setting, days) in [("", 1), ("7d", 7)] {
+    for (setting, before, after, line) in [
+        ("", 1, 1, "--max-age 604800s --dupe-window"),
+        ("", 90, 90, "nats stream edit PARCELS --dupe-window"),
+        ("7d", 1, 7, "raised the stream's max_age"),
+    ] {
         let nats = Nats::start().await.unwrap();
         let config = stream::Config {
-            max_age: Duration::from_hours(24),
+            max_age: Duration::from_hours(before * 24),
+            duplicate_window: Duration::from_secs(300),
             ..parcels_stream()
         };
         let stream = nats
@@ -288,14 +293,9 @@ async fn only_an_age_that_somebody_has_set_changes_a_stream() {
 
         let service = start_template(&nats, &[("STREAM_MAX_AGE", setting)]).await;
 
-        let line = if days == 1 {
-            "--max-age 604800s"
-        } else {
-            "raised the stream's max_age"
-        };
         super::await_log_line(&service, line).await;
         let max_age = stream.get_info().await.unwrap().config.max_age;
-        assert_eq!(max_age, Duration::from_hours(days * 24));
+        assert_eq!(max_age, Duration::from_hours(after * 24));
     }
 }
 
