@@ -36,7 +36,7 @@ pub fn duration_or_zero(text: &str) -> Result<Duration, String> {
         return Ok(Duration::ZERO);
     }
     // jiff itself would refuse `1.5d` and `30s 1m`, so it gets only the unit of each part.
-    let characters = Vec::from_iter(text.split_whitespace().flat_map(str::chars));
+    let characters = Vec::from_iter(text.trim().chars());
     let parts = characters.chunk_by(|a, b| !a.is_alphabetic() || b.is_alphabetic());
     let duration = parts
         .map(|part| number_and_unit(&String::from_iter(part)))
@@ -48,6 +48,7 @@ pub fn duration_or_zero(text: &str) -> Result<Duration, String> {
 }
 
 fn number_and_unit(text: &str) -> Option<Duration> {
+    let text = text.replace(char::is_whitespace, "");
     let (number, unit) = text.split_at(text.find(char::is_alphabetic)?);
     let unit: Span = format!("1{unit}").parse().ok()?;
     let seconds = match (unit.get_years(), unit.get_months()) {
@@ -111,6 +112,7 @@ mod tests {
             "0s",
             "-1s",
             "1h 5",
+            "1m s",
             "2h ago",
             "soon",
             "100years 1s",

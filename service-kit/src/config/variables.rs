@@ -11,7 +11,7 @@ use std::ffi::OsStr;
 use clap::error::ErrorKind;
 use clap::{Arg, Command};
 
-pub(crate) const PADDED: &str = "has a line end or other white space around its value; remove that";
+pub(crate) const PADDED: &str = "has a newline or other white space around its value; remove that";
 
 /// Makes `command` trim its texts, and ignore variables without a value.
 ///

@@ -191,14 +191,14 @@ async fn a_line_end_after_a_setting_that_is_no_text_is_refused_by_name() {
             let collector = ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:1");
             let line = startup_error(name, &[UNREACHABLE_DATABASE, collector, setting]).await;
             assert!(
-                line.contains(&format!("{variable}: has a line end")),
+                line.contains(&format!("{variable}: has a newline")),
                 "{line}"
             );
         }
     }
     let settings = [UNREACHABLE_DATABASE, ("DATABASE_POOL", "10\n")];
     let error = text(&run_to_end(TEMPLATE, &["migrate"], &settings).await.stderr);
-    assert!(error.contains("DATABASE_POOL: has a line end"), "{error}");
+    assert!(error.contains("DATABASE_POOL: has a newline"), "{error}");
 }
 
 #[tokio::test]

@@ -68,10 +68,11 @@ impl Deployment {
                 .replicas
                 .push(Service::start(name, &settings).await?);
         }
+        let relay = [&common[..], &[("MAINTENANCE", "off")]].concat();
         for _ in 0..RELAYS {
             deployment
                 .relays
-                .push(Service::start("outbox-relay", &common).await?);
+                .push(Service::start("outbox-relay", &relay).await?);
         }
         Ok(deployment)
     }

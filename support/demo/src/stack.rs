@@ -90,6 +90,7 @@ async fn start_services(postgres: Postgres, nats: Nats) -> anyhow::Result<Stack>
     ];
     let relay = [
         ("ADMIN_ADDR", &*address("outbox-relay", 9082)),
+        ("MAINTENANCE", "off"),
         ("DATABASE_URL", &orders_url),
         broker,
     ];

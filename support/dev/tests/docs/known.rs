@@ -55,6 +55,7 @@ impl Known {
         let flags = of_extension(&files, "rs").flat_map(|file| flags(&file.text));
         let variables = of_extension(&files, "yml")
             .flat_map(|file| words_after(&file.text, "${"))
+            .chain(of_extension(&files, "rs").flat_map(|file| words_after(&file.text, "env = \"")))
             .map(str::to_owned);
         let others = OTHER_VARIABLES.map(str::to_owned);
         let settings = flags.chain(variables).chain(others).collect();
