@@ -489,6 +489,7 @@ fn inbox_step(record: &InboxState, databases: &[ServiceHistory]) -> Step {
         .unwrap_or("event");
     let description = match &record.reason {
         Some(_) if record.state == "processed" => format!("ignored {event_type}"),
+        Some(reason) if reason == "gap" => format!("parked {event_type} behind an earlier event"),
         Some(reason) => format!("{} {event_type}: {reason}", record.state),
         None => format!("applied {event_type}"),
     };
