@@ -228,10 +228,12 @@ async fn an_order_that_cannot_be_repaired_blocks_only_itself_also_after_a_restar
     let drill = Drill::start().await;
     let order = *drill.place_paid(1).await.first().expect("an order");
     drill.await_all_published().await;
-    // The backup has a trigger that makes the repair of this order fail.
+    // The backup has a trigger that makes the repair of this order fail. It lets a request pass, so that
+    // only the write barrier can refuse one.
     let db = &drill.pair.orders_db;
     let refuse = "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''not now''; END';
-                  CREATE TRIGGER refuse BEFORE UPDATE ON orders FOR EACH ROW WHEN (NEW.status = 'cancelled')
+                  CREATE TRIGGER refuse BEFORE UPDATE ON orders FOR EACH ROW
+                  WHEN (NEW.status = 'cancelled' AND current_setting('orders.allow_change_without_event', true) = 'on')
                   EXECUTE FUNCTION refuse()";
     let allow = "DROP FUNCTION refuse CASCADE";
     let run = async |sql| {
@@ -260,7 +262,8 @@ async fn an_order_that_cannot_be_repaired_blocks_only_itself_also_after_a_restar
     service.restart().await.unwrap();
     await_unhealthy(service, "outbox").await;
     let response = send(http_client().post(service.url(&format!("/orders/{order}/cancel")))).await;
-    assert_eq!(response.status, 503, "{response:?}");
+    let problem = response.problem(503).to_string();
+    assert!(problem.contains("is recovering its data"), "{problem}");
     assert!(response.header("retry-after").is_some(), "{response:?}");
     let other = place_at_first_try(&drill.pair).await.id;
 
