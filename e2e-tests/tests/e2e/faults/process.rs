@@ -17,7 +17,7 @@ use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::http::{connect, new_key, order_of, raw_post, send, try_send};
-use crate::support::load::{assert_no_failed_attempts, single_attempt_pair, under_load};
+use crate::support::load::{Clients, assert_no_failed_attempts, single_attempt_pair, under_load};
 
 fn libfaketime() -> Option<PathBuf> {
     let folders = std::fs::read_dir("/usr/lib")
@@ -199,7 +199,7 @@ async fn services_stopped_mid_work_leave_no_lease_behind() {
         .setting("CONSUMER_PREFETCH", "4")
         .start()
         .await;
-    let (placed, ()) = under_load(&pair, async {
+    let stops = async {
         for round in 0..4 {
             for (service, db) in [
                 (&pair.orders[0], &pair.orders_db),
@@ -228,8 +228,8 @@ async fn services_stopped_mid_work_leave_no_lease_behind() {
                 service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
             }
         }
-    })
-    .await;
+    };
+    let (placed, ()) = Clients::paced().run(&pair, stops).await;
     // After a minute, a consumer finds by itself what a stopped one has kept.
     let check = tokio::time::timeout(
         Duration::from_secs(45),
