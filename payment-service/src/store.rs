@@ -31,8 +31,6 @@ pub async fn insert(tx: &mut PgConnection, payment: &Payment) -> sqlx::Result<In
     //   read the intent, and a later look-up needs the id to find the charge.
     // - A write-off, which says that an operator has taken the refund over. Without the write-off,
     //   a customer who was paid back by hand would get a refund as well.
-    //
-    // schema.sql explains the three columns of an intent's write-off.
     let inserted = sqlx::query!(
         r#"
         INSERT INTO payments (id, order_id, customer_id, status, amount, currency, reason, version,

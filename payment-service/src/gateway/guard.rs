@@ -137,10 +137,7 @@ impl Account {
         if history.is_blank() && history.moved_at.is_none() {
             // A mistyped key must not take the place of one that works.
             let is_wrong_key = history.has_real_gateway
-                && matches!(
-                    self.gateway.look_up(&made_up).await,
-                    Err(GatewayError::WrongKey)
-                );
+                && self.gateway.look_up(&made_up).await.err() == Some(GatewayError::WrongKey);
             return (!is_wrong_key).ok_or(Refusal::WrongKey);
         }
         // A gateway can keep failing for one charge, for example after it has erased that customer.
