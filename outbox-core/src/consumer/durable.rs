@@ -35,6 +35,14 @@ pub fn is_managed(durable: &Info) -> bool {
     durable.config.metadata.contains_key(MANAGED)
 }
 
+/// Returns true if the broker has nothing to deliver and waits for no ack.
+///
+/// While a durable has no leader, a cluster reports no pending messages, however many there are. Only a
+/// leader has waiting pull requests, so the numbers count only with such a request.
+pub fn is_idle(durable: &Info) -> bool {
+    durable.num_waiting > 0 && durable.num_pending == 0 && durable.num_ack_pending == 0
+}
+
 /// Returns the time at which the durable starts, or `None` if its start is not a time, as when the
 /// durable starts at the beginning of the stream.
 pub fn start_time(durable: &Info) -> Option<OffsetDateTime> {
@@ -272,5 +280,27 @@ pub fn check(durable: &Info, subscription: &Subscription, broker: &Broker) -> Re
     match rules.into_iter().find(|(is_valid, ..)| !is_valid) {
         Some((_, field, value, needed)) => Err(format!("{field} is {value}, must be {needed}")),
         None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_durable_without_a_leader_is_not_idle() {
+        // NATS 2.15.1 has answered this for a new durable, although its stream had 50 messages.
+        let answer = serde_json::json!({
+            "stream_name": "S", "name": "d", "created": "2027-01-09T08:15:55Z",
+            "config": {"deliver_policy": "all", "ack_policy": "explicit", "replay_policy": "instant"},
+            "delivered": {"consumer_seq": 0, "stream_seq": 0},
+            "ack_floor": {"consumer_seq": 0, "stream_seq": 0},
+            "num_ack_pending": 0, "num_redelivered": 0, "num_waiting": 0, "num_pending": 0,
+        });
+        let mut durable: Info = serde_json::from_value(answer).unwrap();
+        assert!(!is_idle(&durable));
+
+        durable.num_waiting = 1;
+        assert!(is_idle(&durable));
     }
 }

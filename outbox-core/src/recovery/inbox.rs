@@ -476,7 +476,7 @@ impl InboxCheck {
             skipped,
             ack_floor: durable.ack_floor.stream_sequence,
             delivered: durable.delivered.stream_sequence,
-            is_idle: durable.num_pending == 0 && durable.num_ack_pending == 0,
+            is_idle: durable::is_idle(durable),
             stream_end: stream.state.last_sequence,
             previous_stream_end: self.stream_end,
             unverified_up_to: self.unverified_up_to,
