@@ -68,7 +68,7 @@ impl Pair {
         // tiny tables.
         pair.pay_backlog(50).await?;
         for db in [&pair.orders_db, &pair.payments_db] {
-            sqlx::query("ANALYZE").execute(db).await?;
+            sqlx::query(ANALYZE_LIKE_AUTOVACUUM).execute(db).await?;
         }
         pair.pay(40, Duration::from_secs(1).min(bench.load_duration / 4))
             .await?;
@@ -149,6 +149,20 @@ pub async fn placed_to_paid(orders_db: &PgPool, orders: &[Uuid]) -> anyhow::Resu
             .await?,
     ))
 }
+
+/// Leaves out the tables whose threshold keeps autovacuum away while they are small. A plain `ANALYZE`
+/// would give `orders` statistics that it does not get in production, and each lookup would scan it.
+const ANALYZE_LIKE_AUTOVACUUM: &str = "
+DO $$
+DECLARE name regclass;
+BEGIN
+    FOR name IN SELECT oid FROM pg_class
+                WHERE relkind = 'r' AND relnamespace = current_schema()::regnamespace
+                  AND NOT coalesce('autovacuum_analyze_threshold=2000' = ANY (reloptions), false)
+    LOOP
+        EXECUTE format('ANALYZE %s', name);
+    END LOOP;
+END $$";
 
 const INSERT_BACKLOG: &str = "
 WITH backlog AS (
