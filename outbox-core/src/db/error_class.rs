@@ -11,6 +11,9 @@ use sqlx::postgres::{PgDatabaseError, PgSeverity};
 
 use super::WriteRefusal;
 
+/// The SQLSTATE of a statement that a timeout or another session has cancelled.
+const CANCELLED: &str = "57014";
+
 /// The cause of a database error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum DbErrorClass {
@@ -83,7 +86,7 @@ impl DbErrorClass {
             // 25P02 is in_failed_sql_transaction: the caller ignored a failed statement, so the
             // work is at fault.
             ("25P02", _) | (_, "22" | "23") => Self::Data,
-            ("57014", _) | (_, "40" | "55") => Self::Contention,
+            (CANCELLED, _) | (_, "40" | "55") => Self::Contention,
             (_, "08" | "53" | "57" | "58") => Self::Unavailable,
             (_, "0A" | "0L" | "0P" | "25" | "26" | "28" | "34" | "3D" | "3F" | "42" | "XX") => {
                 Self::Session
@@ -108,9 +111,10 @@ pub(crate) fn is_refusal(error: &(dyn Error + 'static)) -> bool {
     }
 }
 
-/// Returns true if a `COMMIT` with this error has certainly rolled back.
+/// Returns true if a `COMMIT` with this error has certainly rolled back. A cancel proves nothing, because
+/// PostgreSQL can raise it while it logs the duration of a commit that has succeeded.
 pub(crate) fn is_rollback(error: &sqlx::Error) -> bool {
-    server_error(error).is_some_and(proves_rollback)
+    server_error(error).is_some_and(|error| proves_rollback(error) && error.code() != CANCELLED)
 }
 
 /// A `FATAL` error, a connection's error and an internal error prove nothing, because a pooler sends
@@ -121,10 +125,14 @@ fn proves_rollback(error: &PgDatabaseError) -> bool {
         && !error.code().starts_with("XX")
 }
 
-/// `NOWAIT` fails with the same SQLSTATE, but in another routine of the server.
-pub(crate) fn is_lock_timeout(error: &(dyn Error + 'static)) -> bool {
-    server_error(error).is_some_and(|error| {
-        error.code() == "55P03" && error.routine() == Some("ProcessInterrupts")
+/// Returns true for a lock timeout, and for a cancel that may be one. A statement can wait twice for one
+/// row, and if its timer fires between the two waits, PostgreSQL reports a cancel by the user.
+pub(crate) fn may_be_lock_timeout(error: &(dyn Error + 'static)) -> bool {
+    server_error(error).is_some_and(|error| match error.code() {
+        // `NOWAIT` fails with the same SQLSTATE, but in another routine of the server.
+        "55P03" => error.routine() == Some("ProcessInterrupts"),
+        CANCELLED => !error.message().contains("statement timeout"),
+        _ => false,
     })
 }
 

@@ -28,7 +28,7 @@ use sqlx::{PgPool, PgTransaction, Postgres};
 use tokio::time::timeout;
 
 pub use self::error_class::DbErrorClass;
-pub(crate) use self::error_class::{is_lock_timeout, is_refusal, is_rollback, is_stale_plan};
+pub(crate) use self::error_class::{is_refusal, is_rollback, is_stale_plan, may_be_lock_timeout};
 pub use self::live_connection::{ConnectionFailure, on_live_connection};
 pub use self::migrate::{
     check_migrations, ensure_migrated, migrations, run_library_migrations, run_migrations,

@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
 use tracing::{Instrument, Span};
 
-use super::lock_retries::BRIEF_ATTEMPT;
 use super::progress::Progress;
 use super::{Error, Outbox};
 use crate::db::batcher::{BatchError, Batcher};
-use crate::db::{is_lock_timeout, is_refusal, lower_timeouts_sql, with_db_timeout};
+use crate::db::{is_refusal, lower_timeouts_sql, may_be_lock_timeout, with_db_timeout};
 use crate::telemetry::health::error_chain;
 
 /// A group that has not reached its commit after this time rolls back, so that one slow request does
@@ -33,6 +34,33 @@ const GROUP_LIMITS: [(&str, Duration); 3] = [
         Duration::from_secs(3),
     ),
 ];
+
+/// How long a request that runs alone waits for a lock in its first try.
+const BRIEF_TRY: Duration = Duration::from_millis(25);
+
+/// How long a request waits for its second try to begin. Meanwhile it holds no connection. With a
+/// lock timeout of two seconds, the request still ends before service-kit's `HTTP_RESPONSE_TIMEOUT`.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Limits how many requests wait for a lock at once. Without the limit:
+///
+/// 1. An import locks one product, which ten customers a second try to order.
+/// 2. Each of those requests keeps its connection while it waits, so soon they hold all connections.
+/// 3. The orders for other products wait too, although they need no lock.
+#[derive(Debug)]
+pub(super) struct SecondTries {
+    connections: Semaphore,
+    lock_timeout: Duration,
+}
+
+impl SecondTries {
+    pub fn new(connections: u32, lock_timeout: Duration) -> Self {
+        Self {
+            connections: Semaphore::new(connections.div_ceil(2) as usize),
+            lock_timeout,
+        }
+    }
+}
 
 /// Gathers concurrent requests into groups, and runs your function once for each group, so that the
 /// requests pay for one commit.
@@ -53,10 +81,10 @@ const GROUP_LIMITS: [(&str, Duration); 3] = [
 ///
 /// # If a request needs a lock
 ///
-/// With a handle from [`Outbox::for_requests`], such as that of service-kit, a request does not wait
-/// on its connection. It rolls back if it waits 25 to 100 ms for a lock, and your function runs again
-/// after a pause, until the handle's lock timeout has passed. While many requests wait, further ones
-/// give up if none has got its lock for three seconds. With any other handle, a request that runs alone
+/// With a handle from [`Outbox::for_requests`], such as that of service-kit, a request that runs alone
+/// first waits only 25 ms for a lock. If that is not enough, your function runs once more, and waits for the
+/// handle's whole lock timeout. Such second tries may use half of the handle's connections, and a request
+/// fails if it gets none of those within five seconds. With any other handle, a request that runs alone
 /// waits like any transaction.
 ///
 /// Keep the database's error as the `source` of yours, so that the library can recognise an outage
@@ -109,7 +137,7 @@ pub struct GroupCommit<T, R, E> {
 }
 
 /// Each request comes with its span, in which it runs if it is alone.
-type Groups<T, R, E> = Batcher<(T, Span), Reply<T, R>, E>;
+type Groups<T, R, E> = Batcher<(T, Span), Reply<T, R, E>, E>;
 
 /// The application's function, and the outbox that it writes to.
 struct Writer<T, R, E> {
@@ -120,10 +148,12 @@ struct Writer<T, R, E> {
 type Write<T, R, E> = for<'a> fn(&'a Outbox, &'a [T]) -> BoxFuture<'a, Result<Vec<R>, E>>;
 
 /// What a group has done with one of its requests.
-enum Reply<T, R> {
+enum Reply<T, R, E> {
     Done(R),
     /// The group has rolled back, and the error does not say which request is at fault.
     RepeatAlone(T),
+    /// The request was alone, and its brief try has ended with this error of a lock.
+    MetLock(T, E),
 }
 
 /// How a run of the application's function has failed.
@@ -173,6 +203,7 @@ where
         match batcher.submit((request, Span::current())).await {
             Ok(Reply::Done(result)) => Ok(result),
             Ok(Reply::RepeatAlone(request)) => self.writer.write_alone(request).await,
+            Ok(Reply::MetLock(request, error)) => self.writer.second_try(request, error).await,
             Err(BatchError::Alone(error)) => Err(error),
             Err(error) => Err(Error::Group(error.into()).into()),
         }
@@ -180,18 +211,18 @@ where
 }
 
 impl<T, R, E: StdError + From<Error> + 'static> Writer<T, R, E> {
-    async fn write_group(self: Arc<Self>, group: Vec<(T, Span)>) -> Result<Vec<Reply<T, R>>, E> {
-        let (requests, mut spans): (Vec<T>, Vec<Span>) = group.into_iter().unzip();
-        let result = match &requests[..] {
-            // The retries are left to the caller's task, where they hold up no group.
-            [request] => {
-                let run = self.run_alone(request, BRIEF_ATTEMPT);
-                let result = run.instrument(spans.swap_remove(0)).await;
-                result.map(|result| vec![result])
-            }
-            requests => self.run_group(requests).await,
-        };
-        match result {
+    async fn write_group(self: Arc<Self>, group: Vec<(T, Span)>) -> Result<Vec<Reply<T, R, E>>, E> {
+        let (mut requests, spans): (Vec<T>, Vec<Span>) = group.into_iter().unzip();
+        if let [span] = &spans[..] {
+            let request = requests.swap_remove(0);
+            return match self.first_try(&request).instrument(span.clone()).await {
+                Ok(result) => Ok(vec![Reply::Done(result)]),
+                Err(Failure::Final(error)) => Err(error),
+                // The second try is left to the caller's task, where it holds up no group.
+                Err(Failure::Repeatable(error)) => Ok(vec![Reply::MetLock(request, error)]),
+            };
+        }
+        match self.run_group(&requests).await {
             Ok(results) => Ok(results.into_iter().map(Reply::Done).collect()),
             Err(Failure::Final(error)) => Err(error),
             Err(Failure::Repeatable(error)) => {
@@ -204,22 +235,40 @@ impl<T, R, E: StdError + From<Error> + 'static> Writer<T, R, E> {
         }
     }
 
-    /// Runs the function for one request, and again after each lock timeout.
     async fn write_alone(&self, request: T) -> Result<R, E> {
-        let waits = self.outbox.lock_waits.as_ref();
-        let mut waiter = waits.map(|waits| waits.retries.waiter());
-        let mut lock_timeout = BRIEF_ATTEMPT;
-        loop {
-            let error = match self.run_alone(&request, lock_timeout).await {
-                Ok(result) => return Ok(result),
-                Err(Failure::Final(error)) => return Err(error),
-                Err(Failure::Repeatable(error)) => error,
-            };
-            let Some(waiter) = &mut waiter else {
-                return Err(error);
-            };
-            lock_timeout = waiter.wait_for_turn().await.map_err(|_elapsed| error)?;
+        match self.first_try(&request).await {
+            Ok(result) => Ok(result),
+            Err(Failure::Final(error)) => Err(error),
+            Err(Failure::Repeatable(error)) => self.second_try(request, error).await,
         }
+    }
+
+    /// Runs the function for one request. The try is brief if the handle allows a second one.
+    async fn first_try(&self, request: &T) -> Result<R, Failure<E>> {
+        let progress = Progress::default();
+        let brief = self.outbox.second_tries.is_some().then_some(BRIEF_TRY);
+        let result = self.run_alone(request, brief, &progress).await;
+        result.map_err(|error| {
+            if may_be_lock_timeout(&error) && !progress.may_have_committed() {
+                Failure::Repeatable(error)
+            } else {
+                Failure::Final(error)
+            }
+        })
+    }
+
+    /// Lets the request wait in PostgreSQL's own queue for the lock, where it keeps its place. Returns
+    /// `error`, that of the first try, if the request gets no second one.
+    async fn second_try(&self, request: T, error: E) -> Result<R, E> {
+        let Some(tries) = &self.outbox.second_tries else {
+            return Err(error);
+        };
+        let Ok(_permit) = timeout(QUEUE_TIMEOUT, tries.connections.acquire()).await else {
+            return Err(error);
+        };
+        let progress = Progress::default();
+        self.run_alone(&request, Some(tries.lock_timeout), &progress)
+            .await
     }
 
     async fn run_group(&self, requests: &[T]) -> Result<Vec<R>, Failure<E>> {
@@ -241,25 +290,17 @@ impl<T, R, E: StdError + From<Error> + 'static> Writer<T, R, E> {
         Err(Failure::Repeatable(error))
     }
 
-    async fn run_alone(&self, request: &T, lock_timeout: Duration) -> Result<R, Failure<E>> {
-        let progress = Progress::default();
-        let can_retry = self.outbox.lock_waits.is_some();
-        let limit = can_retry.then_some(("lock_timeout", lock_timeout));
-        match self
-            .run(std::slice::from_ref(request), limit.as_slice(), &progress)
-            .await
-        {
-            Ok(mut results) => {
-                assert_eq!(results.len(), 1, "each request needs one result");
-                Ok(results.swap_remove(0))
-            }
-            Err(error)
-                if can_retry && is_lock_timeout(&error) && !progress.may_have_committed() =>
-            {
-                Err(Failure::Repeatable(error))
-            }
-            Err(error) => Err(Failure::Final(error)),
-        }
+    async fn run_alone(
+        &self,
+        request: &T,
+        lock_timeout: Option<Duration>,
+        progress: &Progress,
+    ) -> Result<R, E> {
+        let limit = lock_timeout.map(|limit| ("lock_timeout", limit));
+        let requests = std::slice::from_ref(request);
+        let mut results = self.run(requests, limit.as_slice(), progress).await?;
+        assert_eq!(results.len(), 1, "each request needs one result");
+        Ok(results.swap_remove(0))
     }
 
     async fn run(
@@ -270,7 +311,6 @@ impl<T, R, E: StdError + From<Error> + 'static> Writer<T, R, E> {
     ) -> Result<Vec<R>, E> {
         let outbox = Outbox {
             settings: format!("{}{}", self.outbox.settings, lower_timeouts_sql(limits)).into(),
-            lock_waits: None,
             progress: progress.clone(),
             ..self.outbox.clone()
         };

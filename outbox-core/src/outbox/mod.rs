@@ -13,8 +13,6 @@ mod error;
 pub(crate) mod group_commit;
 mod insert;
 pub(crate) mod json;
-mod lock_retries;
-mod lock_waits;
 mod progress;
 pub(crate) mod states;
 mod transaction;
@@ -29,13 +27,13 @@ use tokio::time::timeout;
 use self::admission::Admission;
 use self::barrier::Writer;
 pub use self::error::Error;
+use self::group_commit::SecondTries;
 pub(crate) use self::insert::ensure_open;
 pub use self::insert::{append, append_next};
-use self::lock_waits::LockWaits;
 use self::progress::Progress;
 pub use self::transaction::Transaction;
 use crate::db::begin::begin_with;
-use crate::db::{WriteRefusal, lower_timeouts_sql, on_live_connection, with_db_timeout};
+use crate::db::{WriteRefusal, on_live_connection, with_db_timeout};
 use crate::event::EventContext;
 use crate::telemetry::health::Health;
 use crate::telemetry::trace::TraceLink;
@@ -91,7 +89,7 @@ pub struct Outbox {
     /// The `SET LOCAL` statements that are sent at the start of each transaction.
     settings: Arc<str>,
     /// Set in a handle for requests.
-    lock_waits: Option<Arc<LockWaits>>,
+    second_tries: Option<Arc<SecondTries>>,
     /// A `GroupCommit` gives each run of its function a handle with a new one.
     progress: Progress,
     /// Wakes the relay after each commit that has appended an event.
@@ -116,7 +114,7 @@ impl Outbox {
             transactions: Arc::new(Semaphore::new(Semaphore::MAX_PERMITS)),
             waiters: Arc::new(Semaphore::new(barrier::MAX_WAITERS)),
             settings: Arc::default(),
-            lock_waits: None,
+            second_tries: None,
             progress: Progress::default(),
             db,
             wakeup: Wakeup::default(),
@@ -148,22 +146,20 @@ impl Outbox {
         Self {
             single_event_connections: single_event_connections(connections),
             transactions: Arc::new(Semaphore::new(connections as usize)),
-            lock_waits: None,
+            second_tries: None,
             ..self.clone()
         }
     }
 
-    /// Returns a handle for your requests, with which a lock delays only the requests that need it.
-    /// The handle has a [connection limit](Self::with_connection_limit), and `lock_timeout` is the
-    /// value that your connections have for PostgreSQL's setting of that name.
+    /// Returns a handle for your requests, which has a [connection limit](Self::with_connection_limit).
+    /// `lock_timeout` is the value that your connections have for PostgreSQL's setting of that name.
     ///
-    /// A transaction waits that long for a lock only while half of the connections are free, and
-    /// no other lock has just timed out. Otherwise it waits for 500 ms, and for less while many locks time
-    /// out. A request in a [`GroupCommit`](crate::GroupCommit) waits without a connection.
+    /// The requests of a [`GroupCommit`](crate::GroupCommit) on this handle may use only half of the
+    /// connections to wait for a lock, so the other half stays free for requests that need no lock.
     #[must_use]
     pub fn for_requests(&self, connections: u32, lock_timeout: Duration) -> Self {
         Self {
-            lock_waits: Some(Arc::new(LockWaits::new(connections as usize, lock_timeout))),
+            second_tries: Some(Arc::new(SecondTries::new(connections, lock_timeout))),
             ..self.with_connection_limit(connections)
         }
     }
@@ -256,19 +252,13 @@ impl Outbox {
         let Ok(Ok(permit)) = permit.await else {
             return Err(WriteRefusal::Busy.into());
         };
-        let free = self.transactions.available_permits();
-        let waits = self.lock_waits.as_ref();
-        let shorter_timeout = waits.and_then(|waits| waits.shorter_timeout(free));
-        let lock_timeout = shorter_timeout.map(|limit| ("lock_timeout", limit));
-        let lock_timeout = lower_timeouts_sql(lock_timeout.as_slice());
-        let sql = || format!("{}{lock_timeout}{}", self.settings, writer.begin_sql());
+        let sql = || format!("{}{}", self.settings, writer.begin_sql());
         let begin = || with_db_timeout(begin_with(&self.db, sql()));
         let inner = on_live_connection(&self.db, begin).await?;
         self.progress.note_begin();
         Ok(Transaction {
             inner,
             writer,
-            lock_wait: waits.map(|waits| waits.watch(shorter_timeout)),
             _permit: permit,
             progress: self.progress.clone(),
             context: None,

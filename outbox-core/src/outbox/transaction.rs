@@ -15,7 +15,6 @@ use uuid::Uuid;
 use super::Error;
 use super::barrier::Writer;
 use super::insert::{NewEvent, insert, insert_uncounted, next_sequence};
-use super::lock_waits::LockWait;
 use super::progress::Progress;
 use crate::crash_point;
 use crate::db::lower_timeouts_sql;
@@ -78,8 +77,6 @@ use crate::util::wakeup::Wakeup;
 pub struct Transaction {
     pub(super) inner: PgTransaction<'static>,
     pub(super) writer: Writer,
-    /// Dropped before the permit, so that the next transaction learns of a lock timeout.
-    pub(super) lock_wait: Option<LockWait>,
     pub(super) _permit: OwnedSemaphorePermit,
     pub(super) progress: Progress,
     pub(crate) context: Option<EventContext>,
@@ -238,9 +235,6 @@ impl Transaction {
         }
         insert(&mut self.inner, &self.events).await?;
         crash_point!("outbox.after_append");
-        if let Some(lock_wait) = &mut self.lock_wait {
-            lock_wait.succeed();
-        }
         self.progress.track(self.inner.commit()).await?;
         crash_point!("outbox.after_commit");
         if !self.events.is_empty() {

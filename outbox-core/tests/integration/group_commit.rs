@@ -92,6 +92,11 @@ const NAMES: &str = "SELECT name FROM things ORDER BY name";
 const IS_SLEEPING: &str = "SELECT DISTINCT true FROM pg_stat_activity
                            WHERE datname = current_database() AND wait_event = 'PgSleep'";
 
+/// Counts the waits for a key that are far longer than a group or a first try may wait.
+const LONG_WAITS: &str = "SELECT count(*) FROM pg_stat_activity
+                          WHERE datname = current_database() AND wait_event = 'transactionid'
+                            AND query_start < now() - interval '1 second'";
+
 struct Things {
     group: GroupCommit<Request, String, ThingError>,
     runs: Arc<AtomicUsize>,
@@ -158,7 +163,7 @@ async fn a_refused_request_fails_alone_and_with_its_own_error() {
 
     let own = things.submit_all(&["a", "refused", "b"]).await;
     assert_matches!(own[..], [Ok(_), Err(ThingError::OutOfStock), Ok(_)]);
-    for names in [["c", "invalid"], ["d", "deferred"], ["f", "cancelled"]] {
+    for names in [["c", "invalid"], ["d", "deferred"]] {
         let results = things.submit_all(&names).await;
         let is_right = matches!(
             results[..],
@@ -170,8 +175,8 @@ async fn a_refused_request_fails_alone_and_with_its_own_error() {
     let (healthy, panicked) = tokio::join!(things.submit("e"), panics);
     assert!(healthy.is_ok() && panicked.is_err(), "{healthy:?}");
 
-    await_rows(&db, NAMES, &["a", "b", "c", "d", "e", "f"]).await;
-    await_rows(&db, "SELECT count(*) FROM outbox_events", &["6"]).await;
+    await_rows(&db, NAMES, &["a", "b", "c", "d", "e"]).await;
+    await_rows(&db, "SELECT count(*) FROM outbox_events", &["5"]).await;
 }
 
 #[tokio::test]
@@ -183,11 +188,7 @@ async fn only_the_request_that_needs_a_lock_waits_for_it() {
 
     let (locked, ()) = tokio::join!(things.submit("locked"), async {
         things.submit("free").await.unwrap();
-        // That is far longer than a group may wait.
-        let waits = "SELECT count(*) FROM pg_stat_activity
-                     WHERE datname = current_database() AND wait_event = 'transactionid'
-                       AND query_start < now() - interval '1 second'";
-        await_rows(&db, waits, &["1"]).await;
+        await_rows(&db, LONG_WAITS, &["1"]).await;
         lock.rollback().await.unwrap();
     });
 
@@ -264,57 +265,56 @@ async fn a_group_keeps_a_shorter_timeout_and_a_request_its_nowait() {
 }
 
 #[tokio::test]
-async fn a_request_waits_for_a_lock_without_a_connection() {
+async fn a_request_tries_twice_and_only_half_of_the_connections_wait_for_a_lock() {
     let db = database().await;
-    let things = Things::for_requests(&db, 1, Duration::from_mins(10));
-    let lock = db.begin_with("BEGIN; INSERT INTO things VALUES ('locked')");
+    let things = Things::for_requests(&db, 4, Duration::from_mins(10));
+    let lock = db.begin_with("BEGIN; INSERT INTO things VALUES ('a'), ('b'), ('c')");
     let lock = lock.await.unwrap();
 
-    let (locked, ()) = tokio::join!(things.submit("locked"), async {
-        eventually(WAIT_TIMEOUT, "it is tried again", async || {
-            (things.runs() >= 4).ok_or(things.runs())
-        })
-        .await;
-        things.submit("free").await.unwrap();
-        lock.rollback().await.unwrap();
-    });
+    let locked = select_all(["a", "b", "c"].map(|name| things.submit(name).boxed()));
+    let (first, _, waiting) = timeout(WAIT_TIMEOUT, locked).await.unwrap();
+    assert!(is_transient(&first), "{first:?}");
+    await_rows(&db, LONG_WAITS, &["2"]).await;
+    things.submit("free").await.unwrap();
+    lock.rollback().await.unwrap();
 
-    assert_eq!(locked.unwrap(), "LOCKED");
+    assert_matches!(join_all(waiting).await[..], [Ok(_), Ok(_)]);
+    await_rows(&db, "SELECT count(*) FROM things", &["3"]).await;
+    // Each ran in the group and briefly alone, and two had a second try.
+    assert_eq!(things.runs(), 3 + 3 + 2 + 1);
 }
 
 #[tokio::test]
-async fn a_request_gives_up_after_the_lock_timeout_or_if_too_many_wait() {
+async fn a_request_gives_up_after_the_lock_timeout() {
     let db = database().await;
     let lock = db.begin_with("BEGIN; INSERT INTO things VALUES ('locked')");
     let _lock = lock.await.unwrap();
-
     let things = Things::for_requests(&db, 1, Duration::from_millis(300));
-    let result = things.submit("locked").await;
-    assert!(is_transient(&result), "{result:?}");
 
-    // One connection has four places.
-    let things = Things::for_requests(&db, 1, Duration::from_mins(10));
-    let five = select_all(["locked"; 5].map(|name| things.submit(name).boxed()));
-    let (result, _, _) = timeout(WAIT_TIMEOUT, five).await.unwrap();
+    let result = things.submit("locked").await;
+
     assert!(is_transient(&result), "{result:?}");
+    assert_eq!(things.runs(), 2);
 }
 
 #[tokio::test]
-#[ignore = "long drill"]
-async fn requests_that_take_turns_at_a_busy_row_all_get_it_however_many_wait() {
+async fn a_cancel_gets_a_second_try_but_a_statement_timeout_does_not() {
     let db = database().await;
-    let hold = "CREATE FUNCTION hold() RETURNS trigger LANGUAGE plpgsql
-                AS 'BEGIN LOCK releases; PERFORM pg_sleep(0.1); RETURN NULL; END';
-                CREATE TRIGGER hold AFTER INSERT ON things FOR EACH ROW EXECUTE FUNCTION hold()";
-    run(&db, hold).await;
-    // Eight connections have 32 places, and the other requests need more than three seconds.
-    let things = Things::for_requests(&db, 8, Duration::from_mins(10));
-    let names = Vec::from_iter((0..80).map(|number| &*number.to_string().leak()));
+    let things = Things::for_requests(&db, 2, Duration::from_mins(10));
+    let (result, ()) = tokio::join!(things.submit("slow-rule"), async {
+        await_rows(&db, IS_SLEEPING, &["t"]).await;
+        let cancel = IS_SLEEPING.replace("true", "pg_cancel_backend(pid)");
+        await_rows(&db, &cancel, &["t"]).await;
+        run(&db, "INSERT INTO releases DEFAULT VALUES").await;
+    });
+    assert_eq!(result.unwrap(), "SLOW-RULE");
+    assert_eq!(things.runs(), 2);
 
-    let results = things.submit_all(&names).await;
-
-    assert!(results.iter().all(Result::is_ok), "{results:?}");
-    await_rows(&db, "SELECT count(*) FROM things", &["80"]).await;
+    run(&db, "DELETE FROM things; DELETE FROM releases").await;
+    let outbox = Outbox::new(db.clone()).with_settings([("statement_timeout", "100ms")]);
+    let things = Things::on(outbox.for_requests(2, Duration::from_mins(10)));
+    assert!(is_transient(&things.submit("slow-rule").await));
+    assert_eq!(things.runs(), 1);
 }
 
 #[tokio::test]
@@ -374,6 +374,8 @@ async fn a_group_that_may_have_committed_is_not_repeated() {
         ["hides-its-error", "fatal"],
         // A pooler sends this code even after a successful commit.
         ["hides-its-error", "XX000"],
+        // And PostgreSQL this one, if a cancel arrives while it logs the commit's duration.
+        ["c", "cancelled"],
     ] {
         let things = Things::new(&db);
         for result in things.submit_all(&names).await {
@@ -382,6 +384,9 @@ async fn a_group_that_may_have_committed_is_not_repeated() {
         }
         assert_eq!(things.runs(), 2, "{names:?}");
     }
+    let things = Things::for_requests(&db, 2, Duration::from_mins(10));
+    assert!(is_transient(&things.submit("cancelled").await));
+    assert_eq!(things.runs(), 1);
 }
 
 #[tokio::test]

@@ -48,9 +48,9 @@ pub struct DatabaseArgs {
     /// of 20 connections, and 60% of any further ones.
     #[arg(long, env, default_value_t = 20, value_parser = clap::value_parser!(u32).range(4..))]
     pub database_pool: u32,
-    /// How long a request waits for a lock before it gets 503. It waits less while other requests
-    /// need the connections.
-    #[arg(long, env, default_value = "10s", value_parser = duration)]
+    /// How long a request waits for a lock before it gets 503. Keep it above the 1.5 s for which a
+    /// migration can hold a table up.
+    #[arg(long, env, default_value = "2s", value_parser = duration)]
     pub database_lock_timeout: Duration,
 }
 
