@@ -5,6 +5,7 @@ metadata: { name: relay }
 spec:
   replicas: 2
   selector: { matchLabels: { part: relay } }
+  strategy: { rollingUpdate: { maxSurge: 0, maxUnavailable: 1 } } # a third relay would only add connections
   template:
     metadata: { labels: { part: relay, network: restricted } }
     spec:

@@ -2,9 +2,9 @@ apiVersion: apps/v1
 kind: Deployment
 metadata: { name: service }
 spec:
-  replicas: 3
+  replicas: 2 # before you raise this or DATABASE_POOL, count the connections: see docs/postgres.md
   selector: { matchLabels: { part: service } }
-  strategy: { rollingUpdate: { maxUnavailable: 0 } }
+  strategy: { rollingUpdate: { maxSurge: 1, maxUnavailable: 0 } }
   template:
     metadata: { labels: { part: service, network: restricted } }
     spec:
@@ -27,6 +27,7 @@ spec:
             - { name: SHUTDOWN_DRAIN, value: 10s } # until no load balancer sends requests here
             - { name: OIDC_ISSUER, value: "https://issuer.example" } # replace both
             - { name: OIDC_AUDIENCE, value: example-api }
+            - { name: DATABASE_POOL, value: "10" }
             - { name: DATABASE_URL, value: "file:/secrets/run" }
             - { name: NATS_URL, value: "file:/secrets/nats" }
           volumeMounts: [{ name: urls, mountPath: /secrets, readOnly: true }] # files rotate without a restart

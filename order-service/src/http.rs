@@ -11,7 +11,7 @@ use axum::extract::rejection::PathRejection;
 use axum::extract::{Extension, FromRequestParts, Path, Query, State};
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use outbox_core::{EventContext, GroupCommit, crash_point};
+use outbox_core::{EventContext, GroupCommit, acquire, crash_point};
 use serde::{Deserialize, Serialize};
 use service_kit::AppState;
 use service_kit::http::{
@@ -155,7 +155,7 @@ async fn show(
 /// Reads an order on behalf of `caller`. Another customer's order looks like a missing order, so
 /// that a caller cannot find out which ids exist.
 async fn find(db: &PgPool, caller: &Caller, id: Uuid) -> sqlx::Result<Option<Order>> {
-    Ok(store::find(db, id)
+    Ok(store::find(&mut *acquire(db).await?, id)
         .await?
         .filter(|order| caller.may_access(order.customer_id)))
 }
@@ -222,7 +222,7 @@ async fn list(
         customer_id: caller.id.or(query.customer_id),
         status: query.status,
     };
-    let mut items = store::list(&db, &filter, from, limit + 1).await?;
+    let mut items = store::list(&mut *acquire(&db).await?, &filter, from, limit + 1).await?;
     let has_more = items.len() as i64 > limit;
     items.truncate(limit as usize);
     let next = items.last().filter(|_| has_more).map(|order| order.id);

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 
 use outbox_core::column;
 use sqlx::types::Json;
-use sqlx::{PgConnection, PgExecutor, PgPool};
+use sqlx::{PgConnection, PgExecutor};
 use time::OffsetDateTime;
 use uuid::Uuid;
 
@@ -154,7 +154,7 @@ impl Cursor {
 /// cannot choose among them, so each has a branch here, and only the branch that fits the filter runs.
 /// With a plain `status = $2`, that plan could search the index by time, and read all of it for a rare status.
 pub(crate) async fn list(
-    db: &PgPool,
+    db: impl PgExecutor<'_>,
     filter: &Filter,
     from: Cursor,
     limit: i64,

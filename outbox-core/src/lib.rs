@@ -49,7 +49,7 @@ pub use crate::consumer::subscription::{Progress, Start, Subscription};
 pub use crate::db::database_epoch::EarlierCalls;
 pub use crate::db::migrate::migrate;
 pub use crate::db::preflight::SetupError;
-pub use crate::db::{WriteRefusal, column, with_db_timeout};
+pub use crate::db::{WriteRefusal, acquire, column, with_db_timeout};
 pub use crate::event::{AggregateId, DomainEvent, Envelope, EventContext, StreamSpec};
 pub use crate::handler::{BoxError, ExternalHandler, Handler, HandlerError, Received};
 pub use crate::nats::broker::{Broker, BrokerError, url_credentials};

@@ -19,7 +19,8 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use outbox_core::telemetry::error_chain;
 use outbox_core::{
-    EarlierCalls, Envelope, Error, GroupCommit, HandlerError, Outbox, Received, Transaction, column,
+    EarlierCalls, Envelope, Error, GroupCommit, HandlerError, Outbox, Received, Transaction,
+    acquire, column,
 };
 use payment_gateway::{ChargeQuery, GatewayError, PreparedCharges};
 use sqlx::{PgExecutor, PgPool};
@@ -201,7 +202,7 @@ pub struct ChargeIntents {
 impl ChargeIntents {
     pub fn new(db: PgPool) -> Self {
         let inserts = GroupCommit::new(Outbox::new(db.clone()), |outbox, intents| {
-            Box::pin(insert(outbox.pool(), intents))
+            Box::pin(async move { insert(&mut *acquire(outbox.pool()).await?, intents).await })
         });
         Self { db, inserts }
     }

@@ -4,7 +4,7 @@
 //! together with the payment's events. A function that takes the pool commits at once. The handlers
 //! use the pool to record a refund request before they call the gateway.
 
-use outbox_core::{EventContext, Outbox};
+use outbox_core::{EventContext, Outbox, acquire};
 use sqlx::postgres::PgQueryResult;
 use sqlx::{PgConnection, PgPool};
 use uuid::Uuid;
@@ -193,7 +193,7 @@ pub async fn find(db: &PgPool, id: Uuid) -> sqlx::Result<Option<Payment>> {
         "#,
         id,
     )
-    .fetch_optional(db)
+    .fetch_optional(&mut *acquire(db).await?)
     .await
 }
 
@@ -209,13 +209,13 @@ pub async fn find_by_order(db: &PgPool, order_id: Uuid) -> sqlx::Result<Option<P
         "#,
         order_id,
     )
-    .fetch_optional(db)
+    .fetch_optional(&mut *acquire(db).await?)
     .await
 }
 
 pub async fn find_by_charge(db: &PgPool, charge_id: &str) -> sqlx::Result<Option<Payment>> {
     let id = sqlx::query_scalar!("SELECT id FROM payments WHERE charge_id = $1", charge_id)
-        .fetch_optional(db)
+        .fetch_optional(&mut *acquire(db).await?)
         .await?;
     match id {
         Some(id) => find(db, id).await,

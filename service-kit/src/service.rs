@@ -48,7 +48,8 @@ use crate::telemetry::traces::trace_link;
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct AppState {
-    /// The pool for reads, and for single statements of handlers.
+    /// The pool for reads, and for single statements of handlers. A route takes its connection with
+    /// [`outbox_core::acquire`].
     pub db: PgPool,
     /// Begins the transactions that change data and append events.
     pub outbox: Outbox,

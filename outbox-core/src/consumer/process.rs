@@ -36,7 +36,7 @@ use crate::config::ConsumerConfig;
 use crate::crash_point;
 use crate::db::batcher::{BatchError, Batcher};
 use crate::db::database_epoch::{EpochCache, EpochSource};
-use crate::db::{on_live_connection, with_db_timeout};
+use crate::db::{acquire, on_live_connection, with_db_timeout};
 use crate::event::{Envelope, WireMessage};
 use crate::handler::HandlerError;
 use crate::outbox::Outbox;
@@ -448,8 +448,8 @@ async fn look_up_batch(
     events: Vec<Arc<Envelope>>,
 ) -> sqlx::Result<Vec<InboxState>> {
     let events: Vec<_> = events.iter().map(|event| &**event).collect();
-    let load = inbox::load(&committer.outbox.db, &committer.consumer, &events);
-    with_db_timeout(load).await
+    let mut connection = acquire(&committer.outbox.db).await?;
+    with_db_timeout(inbox::load(&mut *connection, &committer.consumer, &events)).await
 }
 
 /// Applies one event, or several that may share, in one transaction, and measures the transaction.

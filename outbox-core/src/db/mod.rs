@@ -2,9 +2,9 @@
 //! before them, timeouts, the classification of errors, the records of restarts and of lost data, and
 //! a batcher that lets concurrent calls share one commit.
 
+mod acquire;
 pub(crate) mod background_pool;
 pub(crate) mod batcher;
-pub(crate) mod begin;
 pub(crate) mod database_epoch;
 mod error_class;
 pub(crate) mod incidents;
@@ -27,6 +27,7 @@ use sqlx::query::Query;
 use sqlx::{PgPool, PgTransaction, Postgres};
 use tokio::time::timeout;
 
+pub use self::acquire::acquire;
 pub use self::error_class::DbErrorClass;
 pub(crate) use self::error_class::{is_refusal, is_rollback, is_stale_plan, may_be_lock_timeout};
 pub use self::live_connection::{ConnectionFailure, on_live_connection};

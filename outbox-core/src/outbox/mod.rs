@@ -20,7 +20,7 @@ mod transaction;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use sqlx::PgPool;
+use sqlx::{AssertSqlSafe, PgPool, PgTransaction, SqlSafeStr};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -32,8 +32,7 @@ pub(crate) use self::insert::ensure_open;
 pub use self::insert::{append, append_next};
 use self::progress::Progress;
 pub use self::transaction::Transaction;
-use crate::db::begin::begin_with;
-use crate::db::{WriteRefusal, on_live_connection, with_db_timeout};
+use crate::db::{WriteRefusal, acquire, on_live_connection, with_db_timeout};
 use crate::event::EventContext;
 use crate::telemetry::health::Health;
 use crate::telemetry::trace::TraceLink;
@@ -252,8 +251,12 @@ impl Outbox {
         let Ok(Ok(permit)) = permit.await else {
             return Err(WriteRefusal::Busy.into());
         };
-        let sql = || format!("{}{}", self.settings, writer.begin_sql());
-        let begin = || with_db_timeout(begin_with(&self.db, sql()));
+        let begin = || {
+            with_db_timeout(async {
+                let sql = AssertSqlSafe(format!("{}{}", self.settings, writer.begin_sql()));
+                PgTransaction::begin(acquire(&self.db).await?, Some(sql.into_sql_str())).await
+            })
+        };
         let inner = on_live_connection(&self.db, begin).await?;
         self.progress.note_begin();
         Ok(Transaction {

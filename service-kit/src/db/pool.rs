@@ -1,7 +1,7 @@
 //! Connection pools.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use clap::Args;
@@ -46,7 +46,7 @@ pub struct DatabaseArgs {
     /// hold 40% of the connections, and requests that read 20%. So with 20 connections, four GET
     /// requests run at once, apart from routes that extract NoDatabase. Event handlers may hold eight
     /// of 20 connections, and 60% of any further ones.
-    #[arg(long, env, default_value_t = 20, value_parser = clap::value_parser!(u32).range(4..))]
+    #[arg(long, env, default_value_t = 20, value_parser = clap::value_parser!(u32).range(4..=10_000))]
     pub database_pool: u32,
     /// How long a request waits for a lock before it gets 503. Keep it above the 1.5 s for which a
     /// migration can hold a table up.
@@ -107,6 +107,13 @@ impl Pools {
         })
     }
 
+    /// Returns true if all connections of the shared pool are in use, and it cannot open another.
+    pub(crate) fn is_busy(&self) -> bool {
+        let is_at_limit = self.shared.size() >= self.shared.options().get_max_connections()
+            || self.is_database_full.load(Ordering::Relaxed);
+        self.shared.num_idle() == 0 && is_at_limit
+    }
+
     /// The outbox on the shared pool. Its transactions have the timeouts and the service's own `settings`.
     pub fn outbox(&self, settings: &[(&'static str, &str)]) -> Outbox {
         let timeouts = self.settings.transaction_timeouts();
@@ -153,13 +160,6 @@ fn pool(connections: u32, settings: ConnectionSettings) -> PgPool {
             }))
         });
     settings.pool(pool)
-}
-
-/// Returns true if all connections of `db` are in use. A health check then uses another pool, because
-/// an instance that is only busy must stay ready. Otherwise its load would move to the other instances,
-/// and make them unready too.
-pub(crate) fn is_busy(db: &PgPool) -> bool {
-    db.num_idle() == 0 && db.size() >= db.options().get_max_connections()
 }
 
 /// Returns false on a standby.

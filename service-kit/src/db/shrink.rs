@@ -1,13 +1,8 @@
-//! Gives connections back: those that a service no longer needs, and any spare one while the
-//! database is full.
+//! Closes the connections that a service no longer needs, and notices when the database is full.
 //!
-//! sqlx's `idle_timeout` does neither. Its pool hands connections out in turn, so one poll a second
-//! keeps all of them from being idle for long. And at a connection limit:
-//!
-//! 1. A request finds no idle connection, so the pool tries to open one.
-//! 2. The database refuses, and the pool tries again until the request times out. It does not look
-//!    at its idle connections again, and does not report the refusal.
-//! 3. Meanwhile this instance and the others keep idle connections, which would make room.
+//! sqlx does neither. Its pool hands connections out in turn, so one poll a second keeps all of them from
+//! reaching its `idle_timeout`. And if the database refuses a new connection, the pool tries again until
+//! its timeout, and does not report the refusal.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -72,16 +67,13 @@ impl Shrinker {
 
     async fn run_once(&mut self) {
         self.probe_after_growth().await;
-        let idle = self.pools.shared.num_idle();
-        self.min_idle = self.min_idle.min(idle);
+        self.min_idle = self.min_idle.min(self.pools.shared.num_idle());
         let is_full = Instant::now() < self.full_until;
         self.pools
             .is_database_full
             .store(is_full, Ordering::Relaxed);
-        // One stays as a spare.
-        if is_full {
-            close(&self.pools.shared, idle.saturating_sub(1)).await;
-        } else if self.window_start.elapsed() >= WINDOW {
+        if self.window_start.elapsed() >= WINDOW {
+            // One stays as a spare.
             close(&self.pools.shared, self.min_idle.saturating_sub(1)).await;
             self.min_idle = usize::MAX;
             self.window_start = Instant::now();
@@ -114,7 +106,7 @@ impl Shrinker {
             if self.full_until < Instant::now() {
                 tracing::warn!(
                     error = error_chain(&error),
-                    "the database has too many connections, so the service gives its idle connections back and runs more slowly: lower DATABASE_POOL"
+                    "the database has too many connections, so the service runs more slowly: lower DATABASE_POOL"
                 );
             }
             self.full_until = Instant::now() + FULL_PERIOD;

@@ -10,16 +10,18 @@ use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, get_service};
 use axum::{Json, Router};
+use futures::FutureExt;
 use metrics_exporter_prometheus::PrometheusHandle;
 use outbox_core::Broker;
-use outbox_core::db::on_live_connection;
+use outbox_core::db::{acquire, on_live_connection};
 use outbox_core::recovery::SECOND_DATABASE;
 use outbox_core::telemetry::{Health, error_chain};
 use serde_json::json;
 use sqlx::PgPool;
 use tokio::sync::Mutex;
+use tokio::time::sleep;
 
-use crate::db::pool::{is_busy, is_writable};
+use crate::db::pool::is_writable;
 use crate::health::{CONNECTIONS, PROBE, REQUESTS, SIGNING_KEYS, START, STOP, WRONG_SETTINGS};
 use crate::http::middleware::NO_STORE;
 use crate::telemetry::metrics;
@@ -29,6 +31,9 @@ const DATABASE: &str = "database";
 const BROKER: &str = "broker";
 
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// If the check has got no connection after this time, it also asks the spare pool for one.
+const BUSY_AFTER: Duration = Duration::from_millis(250);
 
 /// How long a scrape waits for the check of readiness.
 const SCRAPE_WAIT: Duration = Duration::from_millis(250);
@@ -129,12 +134,15 @@ async fn ping_database(admin: &Admin) -> Option<String> {
     if let Some(ping) = last_ping.as_ref().filter(|ping| ping.ended_at > asked_at) {
         return ping.failure.clone();
     }
-    let db = if is_busy(&admin.db) {
-        &admin.spare_db
-    } else {
-        &admin.db
-    };
-    let ping = on_live_connection(db, || is_writable(db));
+    // An instance that is only busy must stay ready. Otherwise its load would move to the other instances,
+    // and make them unready too.
+    let ping = on_live_connection(&admin.db, || async {
+        let mut connection = tokio::select! {
+            connection = acquire(&admin.db) => connection?,
+            spare = sleep(BUSY_AFTER).then(|()| acquire(&admin.spare_db)) => spare?,
+        };
+        is_writable(&mut *connection).await
+    });
     let failure = match tokio::time::timeout(PING_TIMEOUT, ping).await {
         Ok(Ok(true)) => None,
         Ok(Ok(false)) => Some("takes no writes".to_owned()),
@@ -243,7 +251,7 @@ mod tests {
     async fn a_flood_of_health_requests_takes_one_connection() {
         let admin = admin_with_connections(10).await;
         let responses = join_all((0..200).map(|_| reasons(&admin))).await;
-        match admin.db.size() {
+        match admin.db.size() + admin.spare_db.size() {
             // On a slow machine, the ping can time out before its connection is open.
             0 => assert_eq!(responses[0][DATABASE], "no response in 2 seconds"),
             connections => assert_eq!(connections, 1),

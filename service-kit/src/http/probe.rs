@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use outbox_core::BoxError;
 use outbox_core::db::{
-    DbErrorClass, PING_TIMEOUT, on_live_connection, with_db_timeout, with_timeout,
+    DbErrorClass, PING_TIMEOUT, acquire, on_live_connection, with_db_timeout, with_timeout,
 };
 use outbox_core::recovery::SECOND_DATABASE;
 use outbox_core::telemetry::{Health, error_chain};
 
-use crate::db::pool::{Pools, is_busy, is_writable};
+use crate::db::pool::{Pools, is_writable};
 use crate::health::{CONNECTIONS, PROBE, REQUESTS, START};
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -56,7 +56,7 @@ where
             // The probe rolls back. This message makes a commit wait for the disk and for standbys,
             // as that of a request does.
             sqlx::query("SELECT pg_logical_emit_message(true, 'probe', '')")
-                .execute(&pools.shared)
+                .execute(&mut *acquire(&pools.shared).await?)
                 .await?;
             probe().await
         })
@@ -67,24 +67,28 @@ where
         .await
         .err()
         .map(|error| (error_chain(&*error), DbErrorClass::of(&*error)));
-    if let Some((_, Some(DbErrorClass::Unavailable))) = failure
-        && recover_if_only_busy(pools, health).await
-    {
-        return false;
+    if let Some((_, Some(DbErrorClass::Unavailable))) = failure {
+        // At a connection limit, the probe may get no connection while requests work on those that are
+        // open. Refusing them would turn a slow service into an outage.
+        if pools.is_database_full.load(Ordering::Relaxed) {
+            for component in [CONNECTIONS, PROBE, REQUESTS] {
+                health.recover(component);
+            }
+            return false;
+        }
+        if recover_if_only_busy(pools, health).await {
+            return false;
+        }
     }
-    // At a connection limit, the probe may get no connection while requests work on those that are
-    // open. Refusing them would turn a slow service into an outage.
-    let is_full = pools.is_database_full.load(Ordering::Relaxed);
     match &failure {
-        Some((reason, Some(DbErrorClass::Unavailable))) if !is_full => {
+        Some((reason, Some(DbErrorClass::Unavailable))) => {
             health.report_failure(CONNECTIONS, reason, None)
         }
         _ => health.recover(CONNECTIONS),
     }
     match &failure {
-        // Neither the write barrier nor a connection limit is a fault of this release.
+        // The write barrier is no fault of this release.
         None | Some((_, Some(DbErrorClass::WriteBarrier))) => health.recover(PROBE),
-        Some((_, Some(DbErrorClass::Unavailable))) if is_full => health.recover(PROBE),
         Some((reason, _)) if health.is_failing(PROBE) => {
             health.fail(PROBE, format!("the readiness probe has failed: {reason}"));
         }
@@ -102,7 +106,7 @@ where
 /// Ends the failures of requests and returns true, if all connections are in use but the database works.
 async fn recover_if_only_busy(pools: &Pools, health: &Health) -> bool {
     let ping = with_timeout(PING_TIMEOUT, is_writable(&pools.background));
-    let is_only_busy = is_busy(&pools.shared) && matches!(ping.await, Ok(true));
+    let is_only_busy = pools.is_busy() && matches!(ping.await, Ok(true));
     if is_only_busy {
         health.recover(CONNECTIONS);
         health.recover(REQUESTS);

@@ -36,6 +36,7 @@ async fn an_invalid_setting_is_one_line_that_names_it() {
         ),
         ("DATABASE_URL", "file:/missing"),
         ("DATABASE_POOL", "1"),
+        ("DATABASE_POOL", "2147483647"),
         ("DATABASE_POOL", "many"),
         ("NATS_URL", "nats://127.0.0.1:port"),
         ("NATS_CA", "/missing"),

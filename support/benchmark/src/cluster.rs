@@ -1,4 +1,4 @@
-//! The shape of the Kubernetes example: three replicas of each service, separate relays, and a
+//! A deployment as in Kubernetes: three replicas of each service, separate relays, and a
 //! gateway that takes 300 ms.
 
 use std::sync::Arc;

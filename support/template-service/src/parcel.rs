@@ -198,12 +198,13 @@ pub async fn find(
     caller: &Caller,
     id: Uuid,
 ) -> Result<Option<Parcel>, sqlx::Error> {
+    let mut connection = outbox_core::acquire(db).await?;
     let query = sqlx::query_as!(
         Parcel,
         r#"SELECT id, owner_id, reference, status AS "status: ParcelStatus", version, created_at FROM parcels WHERE id = $1"#,
         id
     );
-    let found = query.fetch_optional(db).await?;
+    let found = query.fetch_optional(&mut *connection).await?;
     Ok(found.filter(|found| caller.may_access(found.owner_id)))
 }
 // dev: end

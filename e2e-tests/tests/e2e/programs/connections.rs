@@ -1,11 +1,12 @@
 //! A small hosted database: few connections, and a pooler in transaction mode.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use e2e_tests::{Pair, Service};
 use futures::future::join_all;
-use sqlx::{Connection, PgConnection};
+use reqwest::Url;
+use sqlx::{AssertSqlSafe, Connection, PgConnection, PgPool};
 use test_support::outboxctl::Ctl;
 use test_support::processes::assert_startup_error;
 use test_support::rows::run;
@@ -301,4 +302,53 @@ async fn another_error_of_the_pooler_is_not_taken_for_a_lack_of_support() {
     let url = pooler.url_for(&database).unwrap();
     let status = Ctl::at(&url, nats.url()).run(&["status"]).await;
     assert!(status.err.contains("query_wait_timeout"), "{status:?}");
+}
+
+/// This drill accepts no 503, which a pause of the machine would cause.
+mod nightly {
+    use super::*;
+
+    /// The instance has three connections for requests, and its readers and writers could use twelve.
+    #[tokio::test]
+    #[ignore = "needs the machine to itself"]
+    async fn at_a_full_database_no_request_fails_and_the_instance_keeps_its_connections() {
+        let [[database, _], [of_role, _]] = databases_of_a_role(&[]).await;
+        let db = PgPool::connect(&database).await.unwrap();
+        let role: Url = of_role.parse().unwrap();
+        let limit = format!("ALTER ROLE {} CONNECTION LIMIT 5", role.username());
+        run(&db, &limit).await;
+        let nats = Nats::start().await.unwrap();
+        let settings = [("DATABASE_URL", &*of_role), ("NATS_URL", nats.url())];
+        let service = Service::start("order-service", &settings).await.unwrap();
+        service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
+        let sessions = async || -> Vec<i32> {
+            let pids = CONNECTIONS.replace("count(*)", "pid");
+            let pids = sqlx::query_scalar(AssertSqlSafe(pids));
+            pids.fetch_all(&db).await.unwrap()
+        };
+
+        let until = Instant::now() + Duration::from_secs(12);
+        let http = http_client();
+        let reads = join_all((0..CLIENTS).map(async |_| {
+            while Instant::now() < until {
+                let response = send(http.get(service.url("/orders?limit=1"))).await;
+                assert_eq!(response.status, 200, "{response:?}");
+            }
+        }));
+        let writes = load(std::slice::from_ref(&service), || Instant::now() > until);
+        let mut seen = BTreeSet::new();
+        let checks = async {
+            while Instant::now() < until {
+                let response = send(http.get(service.admin_url("/health/ready"))).await;
+                assert_eq!(response.status, 200, "{response:?}");
+                seen.extend(sessions().await);
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        };
+        let (_, (_, refused), ()) = tokio::join!(reads, writes, checks);
+
+        assert_eq!(refused, 0);
+        assert!(service.log().contains("too many connections"));
+        assert!(seen.len() < 15, "{} sessions", seen.len());
+    }
 }

@@ -63,6 +63,26 @@ spec:
         .assert_eq(&resource);
 }
 
+/// PostgreSQL allows 100 connections by default, and keeps three of them for superusers.
+#[test]
+fn both_services_fit_on_a_default_server_during_a_rolling_deploy() {
+    let number = |file: &str, key: &str| -> u32 {
+        let path = workspace().join("deploy/kubernetes").join(file);
+        let manifest = std::fs::read_to_string(path).unwrap();
+        let (_, rest) = manifest.split_once(key).expect(key);
+        let digits = rest.split(|c: char| !c.is_ascii_digit()).next();
+        digits.unwrap().parse().unwrap()
+    };
+    // An old pod stops slowly, so each may still have its connections when the last new one has started.
+    let instances = 2 * number("service.yaml", "replicas: ");
+    let pool = number("service.yaml", "DATABASE_POOL, value: \"");
+    let relays = number("relay.yaml", "replicas: ") + number("relay.yaml", "maxSurge: ");
+
+    let connections = 2 * (instances * pool + relays * 4);
+
+    assert!(connections <= 97, "{connections}");
+}
+
 /// Traefik gives an Ingress to all its entry points, even if the Ingress has a certificate.
 #[test]
 fn the_ingress_names_only_the_entry_point_for_https() {
