@@ -45,8 +45,8 @@ pub struct RelayConfig {
     pub lease: Duration,
     /// How long a publish waits for the stream's ack.
     pub publish_timeout: Duration,
-    /// The wait between two polls after a claim that found events. The wait doubles with each claim
-    /// that finds none, up to `poll_max`.
+    /// The wait between two polls after a poll has found an event that no wake-up had announced. The
+    /// wait doubles with each claim that finds none, up to `poll_max`.
     pub poll_min: Duration,
     /// Maximum wait between two polls while the outbox is empty.
     pub poll_max: Duration,

@@ -4,7 +4,8 @@
 //! **When.** After a full claim the relay claims again at once, because more events are probably
 //! waiting. Under load the relay *lingers*: it waits a moment, so that more events gather.
 //! Otherwise the relay waits until a commit wakes it or the poll interval ends. That interval
-//! doubles after each claim that leases nothing.
+//! doubles after each claim that leases nothing, and is reset only by an event that no wake-up has
+//! announced, or will announce. So a relay that hears of every commit makes one claim for each.
 //!
 //! **Where.** A claim reads the oldest unpublished events, from a `created_at` that we call the
 //! *scan cursor*. Without the cursor:
@@ -66,6 +67,8 @@ struct State {
     limit: usize,
     idle_interval: Duration,
     next: Wait,
+    /// The last wait has lasted for the whole `idle_interval`.
+    is_poll: bool,
     /// The last claim left blocked events behind. They may be waiting for a batch in flight, so the
     /// end of a batch is a reason to claim again.
     has_blocked: bool,
@@ -101,6 +104,7 @@ impl PollSchedule {
             limit: config.batch,
             idle_interval: config.poll_min,
             next: Wait::None,
+            is_poll: false,
             has_blocked: false,
             has_skipped: false,
             must_rescan: false,
@@ -184,12 +188,19 @@ impl PollSchedule {
             // here too: a slow relay sees no candidate of its own, and would stay slow for ever.
             state.cursor.clone_from(&claim.stats.before_oldest);
         }
-        state.idle_interval = if claimed > 0 {
-            config.poll_min
-        } else {
-            config.poll_max.min(2 * state.idle_interval)
-        };
         state.has_blocked = state.has_skipped || claim.stats.candidates as usize > claimed;
+        // An event that a poll finds may come from a producer in SQL, which wakes no relay. And a blocked
+        // event may wait for the batch of another relay, whose end does not wake this one.
+        let must_poll = if std::mem::take(&mut state.is_poll) {
+            claimed > 0
+        } else {
+            state.has_blocked
+        };
+        if must_poll {
+            state.idle_interval = config.poll_min;
+        } else if claimed == 0 {
+            state.idle_interval = config.poll_max.min(2 * state.idle_interval);
+        }
         state.next = match claimed {
             _ if claim.is_full => Wait::None,
             LINGER_THRESHOLD.. => {
@@ -247,9 +258,78 @@ impl PollSchedule {
             Wait::None => {}
             Wait::Linger(time) => sleep(time).await,
             Wait::Idle(interval) => tokio::select! {
-                _ = timeout(interval, wakeup.notified()) => {}
+                woken = timeout(interval, wakeup.notified()) => lock(&self.state).is_poll = woken.is_err(),
                 () = self.batch_finished.notified(), if has_blocked => {}
             },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use uuid::Uuid;
+
+    use super::*;
+    use crate::event::AggregateId;
+    use crate::relay::outbox_row::OutboxRow;
+    use crate::relay::store::{ClaimStats, ClaimedEvent};
+
+    fn claim(candidates: i64, claimed: usize) -> Claim {
+        let event = |_| ClaimedEvent {
+            event: OutboxRow {
+                id: Uuid::nil(),
+                aggregate: AggregateId::new("order", 42),
+                sequence: 1,
+                event_type: String::new(),
+                version: 1,
+                payload: String::new(),
+                context: None,
+                time: None,
+            },
+            attempts: 0,
+            retries: 0,
+            republished: 0,
+        };
+        Claim {
+            lease_id: Uuid::nil(),
+            events: (0..claimed).map(event).collect(),
+            overflow: Vec::new(),
+            is_full: false,
+            stats: ClaimStats {
+                candidates,
+                expired: 0,
+                stream_epoch: 0,
+                high_watermark: 0,
+                before_oldest: None,
+                after_newest: None,
+            },
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_an_event_that_no_wakeup_announces_makes_the_relay_poll_fast() {
+        let config = RelayConfig::default();
+        for (is_woken, found, interval) in [
+            (true, claim(1, 1), config.poll_max),
+            (false, claim(1, 1), config.poll_min),
+            // The event waits for the batch of another relay.
+            (true, claim(1, 0), config.poll_min),
+            // That batch is slow.
+            (false, claim(1, 0), config.poll_max),
+        ] {
+            let wakeup = Wakeup::default();
+            let schedule = PollSchedule::new(&config, wakeup.clone());
+            (0..10).for_each(|_| schedule.advance(&claim(0, 0), &config));
+            if is_woken {
+                wakeup.notify();
+            }
+            schedule.wait().await;
+            schedule.advance(&found, &config);
+
+            let started_at = tokio::time::Instant::now();
+            schedule.wait().await;
+
+            assert_eq!(started_at.elapsed(), interval, "{is_woken} {found:?}");
         }
     }
 }
