@@ -6,15 +6,18 @@
 //!
 //! The code takes a batch of events, but by default an event with a handler is alone in its batch.
 //! With `Handlers::with_shared_transactions`, a batch has events of many aggregates, which then pay
-//! for one commit.
+//! for one commit. A batch of ignored events has only the record.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
+use sqlx::pool::PoolConnection;
+use sqlx::{PgConnection, Postgres};
+
 use super::called_event::CalledEvent;
 use super::distance::Distance;
 use super::handlers::{CallResult, Handlers};
-use super::inbox;
+use super::inbox::{self, Advanced};
 use super::restore_guard::RestoreGuard;
 use super::step::{Obstacle, Outcome, Step};
 use crate::crash_point;
@@ -35,7 +38,12 @@ pub const LOCK_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long the inbox waits for an aggregate's row in `inbox_sequences`. Another instance locks
 /// that row while it parks a later event of the aggregate. Such a lock is no reason to fail this
 /// event and to repeat its external call, so this timeout is longer than that of the handlers.
+/// `inbox::record` repeats the value.
 pub const INBOX_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+
+const WRITER: Writer = Writer::Handler {
+    lock_timeout: INBOX_LOCK_TIMEOUT,
+};
 
 /// Commits the events of one subscription: records them in the inbox, and runs their handlers.
 pub struct Committer {
@@ -89,26 +97,41 @@ impl Committer {
         {
             return Err("an event cannot share a transaction with its duplicate".into());
         }
+        let advanced = if batch.iter().any(|event| event.effect.is_some()) {
+            self.record_and_handle(batch, lock_timeout).await?
+        } else {
+            self.record_only(batch, lock_timeout).await?
+        };
+        crash_point!("consumer.after_commit");
+        if advanced.has_successor {
+            self.wake_parked_loop.notify();
+        }
+        let next_step = |event: &CalledEvent| {
+            if advanced.event_ids.contains(&event.in_flight.event.id) {
+                Step::Done(Outcome::Applied)
+            } else {
+                Step::SetAside(Obstacle::NotNext)
+            }
+        };
+        Ok(batch.iter().map(next_step).collect())
+    }
+
+    async fn record_and_handle(
+        &self,
+        batch: &[CalledEvent],
+        lock_timeout: Duration,
+    ) -> Result<Advanced, HandlerError> {
         let started_at = Instant::now();
-        let mut tx = self
-            .outbox
-            .begin_as(Writer::Handler {
-                lock_timeout: INBOX_LOCK_TIMEOUT,
-            })
-            .await?;
+        let mut tx = self.outbox.begin_as(WRITER).await?;
         self.distance.note(started_at.elapsed());
 
         // The record comes before the effect, because the record locks each aggregate. A concurrent
         // duplicate therefore waits here, before its handler has run, and then finds that the event
         // is no longer the next one.
-        let in_flight: Vec<_> = batch.iter().map(|event| &*event.in_flight).collect();
-        let skipped = batch.iter().filter(|event| event.effect.is_none());
-        let skipped = skipped.map(|event| event.in_flight.event.id).collect();
-        let advanced =
-            inbox::record(&mut tx, &self.consumer, &in_flight, skipped, lock_timeout).await?;
+        let advanced = self.record(&mut tx, batch, lock_timeout).await?;
         let is_applied =
-            |event: &CalledEvent| advanced.event_ids.contains(&event.in_flight.event.id);
-        let applied: Vec<&CalledEvent> = batch.iter().filter(|event| is_applied(event)).collect();
+            |event: &&CalledEvent| advanced.event_ids.contains(&event.in_flight.event.id);
+        let applied: Vec<&CalledEvent> = batch.iter().filter(is_applied).collect();
         crash_point!("consumer.after_record");
 
         // Unless the database was restored a moment ago, the guard changes nothing.
@@ -119,18 +142,40 @@ impl Committer {
         crash_point!("consumer.after_effect");
 
         tx.commit().await?;
-        crash_point!("consumer.after_commit");
-        if advanced.has_successor {
-            self.wake_parked_loop.notify();
-        }
-        let next_step = |event| {
-            if is_applied(event) {
-                Step::Done(Outcome::Applied)
-            } else {
-                Step::SetAside(Obstacle::NotNext)
-            }
+        Ok(advanced)
+    }
+
+    /// Ignored events have no effect, so their record is a whole transaction, and needs no `BEGIN`. Like
+    /// a lookup, it runs with the settings of its session.
+    async fn record_only(
+        &self,
+        batch: &[CalledEvent],
+        lock_timeout: Duration,
+    ) -> Result<Advanced, HandlerError> {
+        let record = |mut connection: PoolConnection<Postgres>| async move {
+            self.record(&mut connection, batch, lock_timeout).await
         };
-        Ok(batch.iter().map(next_step).collect())
+        let (advanced, _permit) = self.outbox.pass_barrier(WRITER, record).await?;
+        Ok(advanced)
+    }
+
+    async fn record(
+        &self,
+        connection: &mut PgConnection,
+        batch: &[CalledEvent],
+        lock_timeout: Duration,
+    ) -> sqlx::Result<Advanced> {
+        let in_flight: Vec<_> = batch.iter().map(|event| &*event.in_flight).collect();
+        let skipped = batch.iter().filter(|event| event.effect.is_none());
+        let skipped = skipped.map(|event| event.in_flight.event.id).collect();
+        inbox::record(
+            connection,
+            &self.consumer,
+            &in_flight,
+            skipped,
+            lock_timeout,
+        )
+        .await
     }
 
     /// Runs each handler on the events of its type. `is_shared` is true if the batch has more than

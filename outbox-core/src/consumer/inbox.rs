@@ -365,7 +365,10 @@ const RECORD: &str = r#"
             AS event (id, source, type, key, sequence, time)
         -- Only event 1 may create the row. If a restore has removed the row since the lookup, event
         -- 5 would otherwise create the row again and skip events 1 to 4.
-        WHERE sequence = 1 OR inbox_has_aggregate($1, source, type, key)
+        WHERE (sequence = 1 OR inbox_has_aggregate($1, source, type, key))
+          -- If all events are ignored, no BEGIN has passed the write barrier and set INBOX_LOCK_TIMEOUT.
+          AND (SELECT CASE WHEN cardinality($10::uuid[]) < cardinality($2) THEN true
+                           ELSE (outbox_check_write('handler'), set_config('lock_timeout', '1s', true)) IS NOT NULL END)
         -- All transactions lock their aggregates in this order, so that they cannot deadlock.
         ORDER BY key COLLATE "C", type, source
         ON CONFLICT (consumer, source, aggregate_type, aggregate_id) DO UPDATE

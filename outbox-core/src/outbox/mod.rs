@@ -20,8 +20,9 @@ mod transaction;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use sqlx::{AssertSqlSafe, PgPool, PgTransaction, SqlSafeStr};
-use tokio::sync::Semaphore;
+use sqlx::pool::PoolConnection;
+use sqlx::{AssertSqlSafe, PgPool, PgTransaction, Postgres, SqlSafeStr};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use self::admission::Admission;
@@ -236,28 +237,11 @@ impl Outbox {
     }
 
     pub(crate) async fn begin_as(&self, writer: Writer) -> Result<Transaction, Error> {
-        self.admission.ensure_writable().await?;
-        // A transaction holds no permit between its tries. Otherwise eight cancellations that wait
-        // at the barrier would keep new orders from the database.
-        let begin = || self.try_begin(writer);
-        barrier::wait_until_open(writer, &self.waiters, &self.wake_reconciler, begin).await
-    }
-
-    async fn try_begin(&self, writer: Writer) -> Result<Transaction, Error> {
-        let permit = timeout(
-            self.db.options().get_acquire_timeout(),
-            Arc::clone(&self.transactions).acquire_owned(),
-        );
-        let Ok(Ok(permit)) = permit.await else {
-            return Err(WriteRefusal::Busy.into());
+        let begin = |connection| {
+            let sql = AssertSqlSafe(format!("{}{}", self.settings, writer.begin_sql()));
+            PgTransaction::begin(connection, Some(sql.into_sql_str()))
         };
-        let begin = || {
-            with_db_timeout(async {
-                let sql = AssertSqlSafe(format!("{}{}", self.settings, writer.begin_sql()));
-                PgTransaction::begin(acquire(&self.db).await?, Some(sql.into_sql_str())).await
-            })
-        };
-        let inner = on_live_connection(&self.db, begin).await?;
+        let (inner, permit) = self.pass_barrier(writer, begin).await?;
         self.progress.note_begin();
         Ok(Transaction {
             inner,
@@ -272,6 +256,31 @@ impl Outbox {
             wakeup: self.wakeup.clone(),
             wake_dispatcher: self.wake_dispatcher.clone(),
         })
+    }
+
+    /// Gives `write` one of this handle's connections, and returns its result with the permit for that
+    /// connection. `write` must call `outbox_check_write`, and must be safe to repeat, because it runs again
+    /// while the barrier is closed, and after it has met a closed connection.
+    pub(crate) async fn pass_barrier<T, F: Future<Output = sqlx::Result<T>>>(
+        &self,
+        writer: Writer,
+        write: impl Fn(PoolConnection<Postgres>) -> F,
+    ) -> Result<(T, OwnedSemaphorePermit), Error> {
+        self.admission.ensure_writable().await?;
+        // A writer holds no permit between its tries. Otherwise eight cancellations that wait at the
+        // barrier would keep new orders from the database.
+        let try_once = || async {
+            let permit = timeout(
+                self.db.options().get_acquire_timeout(),
+                Arc::clone(&self.transactions).acquire_owned(),
+            );
+            let Ok(Ok(permit)) = permit.await else {
+                return Err(WriteRefusal::Busy.into());
+            };
+            let write = || with_db_timeout(async { write(acquire(&self.db).await?).await });
+            Ok((on_live_connection(&self.db, write).await?, permit))
+        };
+        barrier::wait_until_open(writer, &self.waiters, &self.wake_reconciler, try_once).await
     }
 }
 

@@ -9,7 +9,7 @@ use outbox_core::{
     Transaction,
 };
 use serde_json::json;
-use test_support::things::{TestOutbox, ThingHappened, WAIT_TIMEOUT};
+use test_support::things::{TestOutbox, ThingHappened, WAIT_TIMEOUT, run};
 use test_support::{Postgres, await_rows, eventually};
 use uuid::Uuid;
 
@@ -122,4 +122,31 @@ async fn a_running_consumer_notes_a_new_epoch_before_its_next_event() {
     restore(&inbox).await;
     let noted = "SELECT count(*) FROM inbox_epochs WHERE epoch = database_epoch()";
     await_rows(&inbox.db, noted, &["1"]).await;
+}
+
+/// Such an event has no `BEGIN`, with which every other write passes the barrier.
+#[tokio::test]
+async fn an_ignored_event_waits_at_the_write_barrier() {
+    let inbox = Inbox::new().await;
+    let handlers = Handlers::new().ignoring(&["ThingHappened"]);
+    let consumer = TestInbox::new(inbox.db.clone(), handlers).await.unwrap();
+    let event = ThingHappened(json!({}));
+    let recorded = "SELECT aggregate_id, is_skipped FROM processed_events";
+
+    run(
+        &inbox.db,
+        "UPDATE outbox_reconciled_epoch SET epoch = 'older'",
+    )
+    .await;
+    assert!(consumer.deliver("key", 1, &event).await.is_err());
+    await_rows(&inbox.db, recorded, &[]).await;
+
+    run(
+        &inbox.db,
+        "UPDATE outbox_reconciled_epoch SET epoch = database_epoch()",
+    )
+    .await;
+    let outcome = consumer.deliver("key", 1, &event).await;
+    assert_eq!(outcome.unwrap(), Outcome::Applied);
+    await_rows(&inbox.db, recorded, &["key,t"]).await;
 }
