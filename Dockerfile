@@ -18,7 +18,8 @@ ARG PROFILE=release
 ENV SQLX_OFFLINE=true CARGO_INCREMENTAL=0
 COPY --from=dependencies /src .
 ARG BUILD="cargo build --locked --profile $PROFILE --features service-kit/wal-tls --package service-kit --package outboxctl"
-RUN $BUILD $(printf ' --package %s' *-service)
+# An empty service has no documentation, and uses none of its dependencies. The next step shows any real warning.
+RUN CARGO_BUILD_WARNINGS=allow $BUILD $(printf ' --package %s' *-service)
 # Cargo goes by the times of files, so without `touch` it would keep the empty services.
 COPY . .
 RUN services=$(find . -maxdepth 1 -name '*-service' -printf '%f ') \

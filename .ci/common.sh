@@ -40,6 +40,18 @@ clean_up_docker() {
   fi
 }
 
+# Without buildx, Docker uses its classic builder, which reads .dockerignore in its own way.
+both_builders_get_the_same_files() {
+  local builder
+  for builder in 0 1; do
+    printf '%s\nCOPY . /context\n' "$(grep --max-count 1 ^FROM Dockerfile)" |
+      DOCKER_BUILDKIT=$builder docker build --quiet --tag "$COMPOSE_PROJECT_NAME-context" --file - . >/dev/null
+    docker run --rm "$COMPOSE_PROJECT_NAME-context" find /context -type f | sort >"target/context-$builder"
+    docker rmi "$COMPOSE_PROJECT_NAME-context" >/dev/null
+  done
+  diff target/context-{0,1}
+}
+
 start_compose() {
   if ! docker compose up -d --wait --wait-timeout 120; then
     docker compose ps --all

@@ -23,8 +23,8 @@ RUN if [ -d target/docker/git ]; then cp -R target/docker/git /usr/local/cargo/;
  && cargo fetch --locked \
  || { echo 'If the library is private, run this first: CARGO_HOME=target/docker cargo fetch'; exit 1; }
 ARG BUILD="cargo build --locked --profile $PROFILE --features service-kit/wal-tls --workspace --exclude dev"
-# A crate that uses a service cannot compile yet. The next step reports any real error.
-RUN $BUILD || true
+# A crate that uses a service cannot compile yet. The next step reports any real error or warning.
+RUN CARGO_BUILD_WARNINGS=allow $BUILD || true
 # Cargo goes by the times of files, so without `touch` it would keep the empty services.
 COPY . .
 RUN services=$(find . -maxdepth 1 -name '*-service' -printf '%f ') \
