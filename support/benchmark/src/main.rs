@@ -4,6 +4,7 @@ mod audit;
 mod cdc;
 mod cluster;
 mod consumer;
+mod cost;
 mod faults;
 mod gateway;
 mod growth;
@@ -117,6 +118,8 @@ enum Part {
     Pooler,
     /// POST to paid, at a steady rate
     Latency,
+    /// CPU time and statements for each order
+    Cost,
     /// A backlog, versus a broker without sync
     Backlog,
     /// Three stream replicas, versus one
@@ -274,7 +277,7 @@ async fn bench(options: Options) -> anyhow::Result<()> {
     }
     let is_short = options.quick || options.smoke;
     let mut bench = Bench {
-        postgres: step("PostgreSQL", Postgres::start()).await?,
+        postgres: step("PostgreSQL", Postgres::start_with(&cost::LOG_SETTINGS)).await?,
         smaller: options.smaller(),
         rate: if options.smoke { 20 } else { options.rate },
         load_duration: Duration::from_secs(match (options.smoke, options.quick) {
@@ -327,6 +330,7 @@ async fn measure(part: Part, bench: &mut Bench) -> anyhow::Result<()> {
         Part::Distance => orders::at_a_distance(bench).await,
         Part::Pooler => orders::through_pooler(bench).await,
         Part::Latency => orders::latency(bench).await,
+        Part::Cost => cost::cost(bench).await,
         Part::Backlog => orders::backlog(bench).await,
         Part::ThreeBrokers => orders::three_brokers(bench).await,
         Part::Audit => audit::audit(bench).await,

@@ -54,3 +54,17 @@ pub fn cpu_seconds(pid: impl Display) -> f64 {
         .get(10..12)
         .map_or(f64::NAN, |times| times.iter().sum::<f64>() / 100.0)
 }
+
+/// Returns the number of cores, and the time since the boot in which they were idle, waited for a disk, or
+/// were taken away by the host. The kernel measures those times exactly, but only samples the others.
+pub fn unused_cpu_seconds() -> (f64, f64) {
+    let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
+    let cores = stat.lines().filter(|line| line.starts_with("cpu")).skip(1);
+    let fields = stat.split_whitespace().skip(1);
+    let times: Vec<f64> = fields.map_while(|field| field.parse().ok()).collect();
+    let unused = match times[..] {
+        [_, _, _, idle, iowait, _, _, steal, ..] => (idle + iowait + steal) / 100.0,
+        _ => f64::NAN,
+    };
+    (cores.count() as f64, unused)
+}
