@@ -102,8 +102,9 @@ CREATE TABLE idempotency_keys (
     -- The collation "C" compares bytes. Any other collation can sort differently on another operating
     -- system, and the index would then miss keys that it has.
     key        text        COLLATE "C" PRIMARY KEY,
-    -- The parsed request. A repeat must have the same values, but need not have the same bytes.
-    request    jsonb       NOT NULL,
+    -- The parsed request. A repeat must have the same values, but need not have the same bytes. NULL
+    -- after a restore, when any request of the order's customer counts as a repeat.
+    request    jsonb,
     -- The check is deferred, because the key is inserted before its order. If two requests with one
     -- key arrive at once, only the request that wins the key inserts an order.
     order_id   uuid        NOT NULL REFERENCES orders DEFERRABLE INITIALLY DEFERRED,

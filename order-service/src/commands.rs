@@ -6,7 +6,7 @@
 //! appends its event to the *outbox*, a table in the same database, in the transaction that changes
 //! the order. A background task, the *relay*, publishes the event after the commit.
 
-use outbox_core::{BoxError, EventContext, Outbox};
+use outbox_core::{BoxError, EventContext, Outbox, column};
 use service_kit::http::Caller;
 use uuid::Uuid;
 
@@ -29,12 +29,13 @@ pub async fn place_orders(
     requests: &[Request],
 ) -> Result<Vec<Option<Order>>, OrderError> {
     let mut tx = outbox.begin_new(&EventContext::new("new-orders")).await?;
-    let orders = store::insert(&mut tx, requests).await?;
-    // Add a rule: to refuse an order, check it here and return an error.
-    for (request, order) in requests.iter().zip(&orders) {
+    // Add a rule: decide here which orders you take. The repairer does not come this way.
+    let placements = column(requests, |request| request.at_price(request.order.price()));
+    let orders = store::insert(&mut tx, &placements).await?;
+    for (placement, order) in placements.iter().zip(&orders) {
         let Some(order) = order else { continue }; // a repeated request
-        tx.with_context(&request.context);
-        tx.append(order.id, order.version, &request.to_event())?;
+        tx.with_context(placement.context);
+        tx.append(order.id, order.version, &placement.event)?;
     }
     tx.commit().await?;
     Ok(orders)
@@ -61,10 +62,8 @@ pub async fn cancel_order(
         .await?
         .filter(|order| caller.may_access(order.customer_id))
         .ok_or(OrderError::NotFound)?;
-    let from = order.status;
     if let Some(cancelled) = order.cancel()? {
-        order.updated_at = store::update(&mut tx, &order, from).await?;
-        tx.append(order.id, order.version, &cancelled)?;
+        store::save(&mut tx, &mut order, &cancelled).await?;
         tx.commit().await?;
     }
     Ok(order)
@@ -109,12 +108,12 @@ pub async fn probe(outbox: Outbox) -> Result<(), BoxError> {
         payment_method: None,
     };
     let key = Uuid::now_v7().to_string();
-    let request = Request::new(order, total, key, EventContext::new("probe"));
-    let created = request.to_event();
+    let request = Request::new(order, key, EventContext::new("probe"));
+    let placements = [request.at_price(total)];
     let mut tx = outbox.begin_new(&request.context).await?;
-    let order = store::insert(&mut tx, &[request]).await?.pop().flatten();
+    let order = store::insert(&mut tx, &placements).await?.pop().flatten();
     let order = order.ok_or("the order was not stored")?;
-    tx.append(order.id, order.version, &created)?;
-    store::update(&mut tx, &order, order.status).await?;
+    tx.append(order.id, order.version, &placements[0].event)?;
+    store::update(&mut tx, &order).await?;
     Ok(tx.dry_run().await?)
 }

@@ -2,8 +2,8 @@
 //!
 //! No handler checks for duplicates, because the library's consumer calls a handler only for the
 //! next event of each payment, and records the event in the handler's transaction `tx`. A handler
-//! that changes the order also appends an event to `tx`. So the record of `PaymentCaptured`, the
-//! new status and `OrderPaid` all commit together.
+//! that changes the order also appends an event to `tx`, in `store::save`. So the record of
+//! `PaymentCaptured`, the new status and `OrderPaid` all commit together.
 //!
 //! The event structs in this file are this service's own *views* of the events. A view declares
 //! only the fields that order-service reads, so payment-service can add a field without breaking
@@ -74,10 +74,8 @@ impl Handler<PaymentCaptured> for PaymentEventHandler {
         event: &Received<PaymentCaptured>,
     ) -> Result<(), HandlerError> {
         let mut order = lock(tx, event.data.order_id).await?;
-        let from = order.status;
         if let Some(paid) = order.pay(event.data.payment_id) {
-            tx.append(order.id, order.version, &paid)?;
-            store::update(tx, &order, from).await?;
+            store::save(tx, &mut order, &paid).await?;
         }
         Ok(())
     }
@@ -90,10 +88,8 @@ impl Handler<PaymentDeclined> for PaymentEventHandler {
         event: &Received<PaymentDeclined>,
     ) -> Result<(), HandlerError> {
         let mut order = lock(tx, event.data.order_id).await?;
-        let from = order.status;
         if let Some(declined) = order.decline(event.data.payment_id, event.data.reason.clone()) {
-            tx.append(order.id, order.version, &declined)?;
-            store::update(tx, &order, from).await?;
+            store::save(tx, &mut order, &declined).await?;
         }
         Ok(())
     }
@@ -106,10 +102,8 @@ impl Handler<PaymentRefunded> for PaymentEventHandler {
         event: &Received<PaymentRefunded>,
     ) -> Result<(), HandlerError> {
         let mut order = lock(tx, event.data.order_id).await?;
-        let from = order.status;
         if let Some(refunded) = order.refund(event.data.payment_id) {
-            tx.append(order.id, order.version, &refunded)?;
-            store::update(tx, &order, from).await?;
+            store::save(tx, &mut order, &refunded).await?;
         }
         Ok(())
     }

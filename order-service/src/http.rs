@@ -91,8 +91,7 @@ async fn place(
             format!("customer_id must be {id}"),
         ));
     }
-    let total = order.price();
-    let request = Request::new(order, total, key, context);
+    let request = Request::new(order, key, context);
     let place = async move {
         if let Some(order) = new_orders.submit(request.clone()).await? {
             crash_point!("order.after_commit");

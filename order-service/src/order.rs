@@ -3,7 +3,8 @@
 //! Each transition raises the order's version by one and returns an event, which the caller must
 //! append with the new version as the event's sequence. For example, `pay` takes a pending order
 //! from version 1 to version 2, and `OrderPaid` becomes event 2 of that order. If the current
-//! status does not allow the transition, the order stays unchanged and the result is `None`.
+//! status does not allow the transition, the order stays unchanged and the result is `None`, or
+//! an error if a client has asked for the change.
 //!
 //! Each rule is a `match` that names every status. Write no `_` arm, because the compiler could then
 //! no longer show you the rules in which a new status needs a decision. docs/change-the-pair.md
@@ -18,48 +19,58 @@ use uuid::Uuid;
 use crate::events::{Money, OrderCancelled, OrderCreated, OrderDeclined, OrderPaid, OrderRefunded};
 use crate::new_order::NewOrder;
 
-/// A request to place an order.
+/// A client's request to place an order.
 #[derive(Debug, Clone)]
 pub struct Request {
     /// The id that the order gets, unless the request turns out to be a repeat.
     pub id: Uuid,
     /// What the client has sent. A repeated request is compared only with this.
     pub order: NewOrder,
-    /// The price that the server has set.
-    pub total: Money,
-    /// The client's `Idempotency-Key`, prefixed with the caller's id if authentication is on. Only
-    /// the repairer stores an order without a key.
-    pub key: Option<String>,
-    /// When the order was first placed, if the repairer brings it back. A new order gets the time of
-    /// the database's clock.
-    pub placed_at: Option<OffsetDateTime>,
+    /// The client's `Idempotency-Key`, prefixed with the caller's id if authentication is on.
+    pub key: String,
     /// The request's correlation id and trace context, which the event carries to other services.
     pub context: EventContext,
 }
 
 impl Request {
     /// Returns a client's request, and chooses the order's id.
-    pub fn new(order: NewOrder, total: Money, key: String, context: EventContext) -> Self {
+    pub fn new(order: NewOrder, key: String, context: EventContext) -> Self {
         Self {
             id: Uuid::now_v7(),
             order,
-            total,
-            key: Some(key),
-            placed_at: None,
+            key,
             context,
         }
     }
 
-    /// Returns the order's first event, which the caller appends with sequence 1.
-    pub fn to_event(&self) -> OrderCreated {
-        OrderCreated {
-            order_id: self.id,
-            customer_id: self.order.customer_id,
-            total: self.total.clone(),
-            payment_method: self.order.payment_method.clone(),
-            idempotency_key: self.key.clone(),
+    /// Returns the order that the request asks for, at the price that the server has set.
+    pub fn at_price(&self, total: Money) -> Placement<'_> {
+        Placement {
+            event: OrderCreated {
+                order_id: self.id,
+                customer_id: self.order.customer_id,
+                total,
+                payment_method: self.order.payment_method.clone(),
+                idempotency_key: Some(self.key.clone()),
+            },
+            context: &self.context,
+            request: Some(self),
+            placed_at: None,
         }
     }
+}
+
+/// An order that is about to be inserted, for a client or by the repairer.
+#[derive(Debug)]
+pub struct Placement<'a> {
+    /// The order's first event. Store the order from this alone, because the repairer has nothing else.
+    pub event: OrderCreated,
+    pub context: &'a EventContext,
+    /// `None` for the repairer, which cannot know what the client had sent.
+    pub request: Option<&'a Request>,
+    /// When the order was first placed, if the repairer brings it back. A new order gets the time of
+    /// the database's clock.
+    pub placed_at: Option<OffsetDateTime>,
 }
 
 /// `pending` → `paid` | `declined`; `pending` or `paid` → `cancelled`; `cancelled` or `paid` →

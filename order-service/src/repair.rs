@@ -26,8 +26,7 @@ use time::OffsetDateTime;
 use uuid::Uuid;
 
 use crate::events::{OrderCancelled, OrderCreated, OrderDeclined, OrderPaid, OrderRefunded};
-use crate::new_order::{NewOrder, Total};
-use crate::order::{CancelError, Request, Status};
+use crate::order::{CancelError, Placement, Status};
 use crate::{handler, idempotency, store};
 
 /// Makes a lost change again from its event. For example, `OrderCreated` inserts order 42, and
@@ -65,9 +64,9 @@ impl Repairer for OrderRepairer {
         let id: Uuid = event.aggregate.key.parse()?;
         let missing = "the order is missing, and the stream no longer has its first event";
         let mut order = store::lock(tx, id).await?.ok_or(missing)?;
-        let from = std::mem::replace(&mut order.status, status);
+        order.status = status;
         order.version = event.sequence;
-        store::update(tx, &order, from).await?;
+        store::update(tx, &order).await?;
         sqlx::query!("UPDATE orders SET updated_at = $2 WHERE id = $1", id, time)
             .execute(&mut **tx)
             .await?;
@@ -85,38 +84,19 @@ impl OrderRepairer {
         time: OffsetDateTime,
         context: &EventContext,
     ) -> Result<(), BoxError> {
-        let OrderCreated {
-            order_id,
-            customer_id,
-            total,
-            payment_method,
-            idempotency_key,
-        } = event;
-        // The order must come back even if another order has taken its key, so the key follows later.
-        let mut request = Request {
-            id: order_id,
-            order: NewOrder {
-                customer_id,
-                total: Total {
-                    amount: total.amount,
-                    currency: total.currency.clone(),
-                },
-                payment_method,
-            },
-            total,
-            key: None,
+        let order_id = event.order_id;
+        let placement = [Placement {
+            event,
+            context,
+            request: None,
             placed_at: Some(time),
-            context: context.clone(),
-        };
-        store::insert(tx, std::slice::from_ref(&request)).await?;
-        request.key = idempotency_key;
-        if request.key.is_none() {
-            return Ok(());
-        }
-        let Some(other) = idempotency::restore(tx, &request).await? else {
+        }];
+        // The order must come back even if another order has taken its key, so the key follows later.
+        store::insert(tx, &placement).await?;
+        let Some(other) = idempotency::restore(tx, &placement[0].event, time).await? else {
             return Ok(());
         };
-        // With another body, or after the key had expired, the client has asked for both orders.
+        // Another customer has chosen the same key, or the key had expired, so both orders are wanted.
         if !other.matches || (other.order.created_at - time).abs() >= self.key_retention {
             return Ok(());
         }
@@ -163,12 +143,8 @@ impl Handler<OrderRepeated> for CancelRepeatedOrder {
         event: &Received<OrderRepeated>,
     ) -> Result<(), HandlerError> {
         let mut order = handler::lock(tx, event.data.order_id).await?;
-        let from = order.status;
         match order.cancel() {
-            Ok(Some(cancelled)) => {
-                tx.append(order.id, order.version, &cancelled)?;
-                store::update(tx, &order, from).await?;
-            }
+            Ok(Some(cancelled)) => store::save(tx, &mut order, &cancelled).await?,
             // The order has cost nothing, or its money is on its way back already.
             Ok(None) | Err(CancelError::Declined) => {}
         }

@@ -1,27 +1,28 @@
 //! The statements that read and write the table `orders`.
 //!
-//! The functions that write take the caller's transaction and never commit, because the caller must
-//! append the order's event to the same transaction.
+//! The functions that write take the caller's transaction and never commit, because the order's event
+//! must be part of the same transaction.
 
 use std::collections::HashMap;
 
-use outbox_core::column;
+use outbox_core::{DomainEvent, Error, Transaction, column};
+use serde::Serialize;
 use sqlx::types::Json;
 use sqlx::{PgConnection, PgExecutor};
 use time::OffsetDateTime;
 use uuid::Uuid;
 
 use crate::events::Money;
-use crate::order::{Order, Request, Status};
+use crate::order::{Order, Placement, Status};
 
-/// Inserts a pending order at version 1 for each request, together with its idempotency key. Returns
-/// the orders in the order of `requests`, with `None` for a request whose key or id is taken.
+/// Inserts a pending order at version 1 for each placement, together with its request's idempotency key.
+/// Returns the orders in the same order, with `None` for one whose key or id is taken.
 ///
 /// Every new order is written here, whether it comes from a client, the probe or the repairer.
 pub(crate) async fn insert(
-    tx: &mut PgConnection,
-    requests: &[Request],
-) -> sqlx::Result<Vec<Option<Order>>> {
+    tx: &mut Transaction,
+    new: &[Placement<'_>],
+) -> Result<Vec<Option<Order>>, Error> {
     // If another transaction has just inserted one of the keys, this statement waits for that
     // transaction, so only one of two requests with the same key places an order. The keys are sorted,
     // because otherwise two transactions could each hold a key that the other waits for.
@@ -46,41 +47,47 @@ pub(crate) async fn insert(
         ON CONFLICT (id) DO NOTHING
         RETURNING id, customer_id, status AS "status: Status", (amount, currency) AS "total!: Money", version, created_at, updated_at
         "#,
-        &column(requests, |request| request.id),
-        &column(requests, |request| request.key.as_deref()) as _,
-        &column(requests, |request| Json(&request.order)) as _,
-        &column(requests, |request| request.placed_at) as _,
-        &column(requests, |request| request.order.customer_id),
-        &column(requests, |request| request.total.amount),
-        &column(requests, |request| &request.total.currency) as _,
+        &column(new, |new| new.event.order_id),
+        &column(new, |new| new.request.map(|it| &it.key)) as _,
+        &column(new, |new| new.request.map(|it| Json(&it.order))) as _,
+        &column(new, |new| new.placed_at) as _,
+        &column(new, |new| new.event.customer_id),
+        &column(new, |new| new.event.total.amount),
+        &column(new, |new| &new.event.total.currency) as _,
     )
-    .fetch_all(&mut *tx)
+    .fetch_all(&mut **tx)
     .await?;
-    // Add a rule: write what else belongs to the orders in `rows` here, such as the stock that they
-    // take. The repairer then makes those writes again too, so refuse no order in this function.
+    // Add a rule: write what else belongs to the orders in `rows` here, such as their stock or a
+    // timeout. The repairer then makes those writes again too, so refuse no order in this function.
     outbox_core::crash_point!("order.after_insert");
     let mut rows: HashMap<Uuid, Order> = rows.into_iter().map(|row| (row.id, row)).collect();
-    Ok(Vec::from_iter(
-        requests.iter().map(|it| rows.remove(&it.id)),
-    ))
+    let orders = new.iter().map(|new| rows.remove(&new.event.order_id));
+    Ok(orders.collect())
 }
 
-/// Saves an order that [`lock`] has returned with the status `_from`, and returns its new `updated_at`.
-/// Every change of an order is written here, whether it comes from a route, a handler or the repairer.
-pub(crate) async fn update(
-    tx: &mut PgConnection,
-    order: &Order,
-    _from: Status,
-) -> sqlx::Result<OffsetDateTime> {
-    // Add a rule: write what follows from the transition here, such as the stock that comes back. The
-    // new status alone does not tell you that, because a refunded order may have been cancelled before.
+/// Stores the transition of an order that [`lock`] has returned, and appends the transition's event. The
+/// order's new version becomes the event's sequence.
+pub(crate) async fn save(
+    tx: &mut Transaction,
+    order: &mut Order,
+    event: &(impl DomainEvent + Serialize),
+) -> Result<(), Error> {
+    order.updated_at = update(tx, order).await?;
+    tx.append(order.id, order.version, event)?;
+    Ok(())
+}
+
+/// Writes an order's status and version without an event, and returns its new `updated_at`. Every change
+/// of an order is written here, whether it comes from a route, a handler or the repairer.
+pub(crate) async fn update(tx: &mut Transaction, order: &Order) -> sqlx::Result<OffsetDateTime> {
+    // Add a rule: write what follows from the transition here, such as the stock that comes back.
     sqlx::query_scalar!(
         "UPDATE orders SET status = $2, version = $3, updated_at = now() WHERE id = $1 RETURNING updated_at",
         order.id,
         order.status as Status,
         order.version,
     )
-    .fetch_one(tx)
+    .fetch_one(&mut **tx)
     .await
 }
 

@@ -2,28 +2,29 @@
 
 mod groups;
 
+use std::assert_matches;
 use std::time::Duration;
 
-use e2e_tests::order_body;
 use outbox_core::testing::{TestInbox, appended, envelope};
 use outbox_core::timeouts::Dispatcher;
 use outbox_core::{BoxError, DomainEvent, Envelope, EventContext, Outbox, Repairer};
+use serde_json::{Value, json};
 use service_kit::http::Caller;
 use sqlx::{AssertSqlSafe, PgPool};
 use strum::VariantArray;
 use test_support::contracts::assert_handlers;
 // These are internals of test-support, which any release may change.
-use test_support::rows::{columns_without_a_value, rows_of_own_tables};
+use test_support::rows::{columns_without_a_value, rows_of_own_tables, run};
 use test_support::{await_rows, catalog::Contract, eventually, things::WAIT_TIMEOUT};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use uuid::Uuid;
 
-use crate::commands::{cancel_order, place_orders};
+use crate::commands::{OrderError, cancel_order, place_orders};
 use crate::events::{Money, OrderCancelled, OrderCreated, PaymentMethod};
 use crate::handler::{self, PaymentCaptured};
 use crate::order::Status::{self, Cancelled, Declined, Paid, Pending, Refunded};
-use crate::order::{Order, Request};
+use crate::order::{Order, Placement, Request};
 use crate::repair::{OrderRepairer, timeout_handlers};
 use crate::{idempotency, store};
 
@@ -39,10 +40,21 @@ fn request_with_key(amount: i64, key: &str) -> Request {
 }
 
 fn request_of(customer: Uuid, amount: i64, currency: &str, key: &str) -> Request {
-    let order = serde_json::from_value(order_body(customer, amount, currency)).unwrap();
-    let currency = currency.to_owned();
-    let total = Money { amount, currency };
-    Request::new(order, total, key.to_owned(), EventContext::new("test"))
+    let order = serde_json::from_value(body(customer, amount, currency)).unwrap();
+    Request::new(order, key.to_owned(), EventContext::new("test"))
+}
+
+fn body(customer: Uuid, amount: i64, currency: &str) -> Value {
+    json!({"customer_id": customer, "total": {"amount": amount, "currency": currency}})
+}
+
+/// The order of `request`, at a price that is not the one that the client has sent.
+fn with_a_fee(request: &Request) -> Placement<'_> {
+    let currency = "EUR".to_owned();
+    request.at_price(Money {
+        amount: 199,
+        currency,
+    })
 }
 
 /// Places the order in a transaction of its own. Returns `None` for a repeat.
@@ -65,7 +77,7 @@ fn after<E>(status: Status, transition: impl Fn(&mut Order) -> Option<E>) -> Sta
         id: Uuid::nil(),
         customer_id: Uuid::nil(),
         status,
-        total: request(1).total,
+        total: with_a_fee(&request(1)).event.total,
         version: 1,
         created_at: OffsetDateTime::UNIX_EPOCH,
         updated_at: OffsetDateTime::UNIX_EPOCH,
@@ -173,12 +185,13 @@ async fn a_command_that_forgets_its_event_cannot_commit() {
     place(&db, &placed).await.unwrap();
 
     let mut insert = outbox.begin_new(&forgotten.context).await.unwrap();
-    store::insert(&mut insert, &[forgotten]).await.unwrap();
+    let placements = [with_a_fee(&forgotten)];
+    store::insert(&mut insert, &placements).await.unwrap();
     let insert = insert.commit().await;
     let mut cancel = outbox.begin(&placed.context).await.unwrap();
     let mut order = store::lock(&mut cancel, placed.id).await.unwrap().unwrap();
     order.cancel().unwrap();
-    store::update(&mut cancel, &order, Pending).await.unwrap();
+    store::update(&mut cancel, &order).await.unwrap();
 
     for result in [insert, cancel.commit().await] {
         let error = format!("{:?}", result.unwrap_err());
@@ -262,7 +275,7 @@ async fn the_repairer_knows_every_event_of_the_contract() {
 }
 
 /// The compiler does not notice if the `INSERT` leaves out a column that is nullable or has a default,
-/// if the event lacks its value, or if only a request writes some table.
+/// if the event lacks its value, or if only a request writes some table or schedules a timeout.
 #[tokio::test]
 async fn a_request_and_the_repairer_store_the_same_rows() {
     /// The columns that no new order has, such as a tracking number, in alphabetical order.
@@ -283,6 +296,8 @@ async fn a_request_and_the_repairer_store_the_same_rows() {
     };
 
     place(&plain_db, &complete).await.unwrap();
+    // This is the one thing that an event cannot bring back.
+    run(&plain_db, "UPDATE idempotency_keys SET request = NULL").await;
     assert_eq!(
         columns_without_a_value(&plain_db, "orders").await,
         SET_BY_A_LATER_CHANGE,
@@ -291,6 +306,7 @@ async fn a_request_and_the_repairer_store_the_same_rows() {
     );
     let created = appended::<OrderCreated>(&plain_db, id).await.unwrap();
     repair_and_compare(envelope(id, 1, &created[0]).unwrap()).await;
+    assert_eq!(replayed_order(&restored_db, &complete).await, id);
 
     let outbox = Outbox::new(plain_db.clone());
     cancel_order(&outbox, id, Caller::new(None), &complete.context)
@@ -302,13 +318,13 @@ async fn a_request_and_the_repairer_store_the_same_rows() {
 #[tokio::test]
 async fn a_repeat_gets_its_order_although_the_price_has_changed() {
     let db = database().await;
-    let mut request = request(100);
+    let request = request(100);
     place(&db, &request).await.unwrap();
     // Earlier releases have stored the body in this form.
     let store_body = sqlx::query("UPDATE idempotency_keys SET request = $1");
-    let store_body = store_body.bind(order_body(Uuid::nil(), 100, "EUR"));
+    let store_body = store_body.bind(body(Uuid::nil(), 100, "EUR"));
     store_body.execute(&db).await.unwrap();
-    request.total.amount = 120;
+    correct_by_hand(&db, request.id, "amount = 120").await;
     assert_eq!(replayed_order(&db, &request).await, request.id);
 }
 
@@ -330,7 +346,7 @@ async fn the_repairer_completes_an_order_whose_version_an_operator_has_set() {
 /// Repairs the order of `request`, as if the request had placed it `age` ago.
 async fn repair_order(db: &PgPool, request: &Request, age: Duration) {
     let time = OffsetDateTime::now_utc() - age;
-    let mut event = envelope(request.id, 1, &request.to_event()).unwrap();
+    let mut event = envelope(request.id, 1, &with_a_fee(request).event).unwrap();
     event.time = time.format(&Rfc3339).unwrap();
     repair(db, &event).await.unwrap();
 }
@@ -351,10 +367,10 @@ async fn replayed_order(db: &PgPool, request: &Request) -> Uuid {
 async fn cancelled_after_timeouts(db: &PgPool) -> Vec<Uuid> {
     let outbox = Outbox::new(db.clone());
     let dispatcher = Dispatcher::new(outbox, timeout_handlers(), Default::default()).unwrap();
-    eventually(WAIT_TIMEOUT, "no timeout is left", async || {
+    eventually(WAIT_TIMEOUT, "no repeated order is left", async || {
         dispatcher.run_once().await.unwrap();
-        let left = sqlx::query("SELECT FROM inbox_timeouts").fetch_all(db);
-        let left = left.await.unwrap().len();
+        let left = sqlx::query("SELECT FROM inbox_timeouts WHERE event_type = 'OrderRepeated'");
+        let left = left.fetch_all(db).await.unwrap().len();
         (left == 0).ok_or(left)
     })
     .await;
@@ -377,6 +393,32 @@ async fn a_restored_key_is_as_old_as_its_order() {
 }
 
 #[tokio::test]
+async fn a_restored_key_finds_its_order_for_its_customer_whatever_the_server_had_computed() {
+    let db = database().await;
+    let mut lost = request(100);
+    repair_order(&db, &lost, Duration::from_secs(60)).await;
+    // A field that the event lacks.
+    lost.order.payment_method = Some(PaymentMethod("pm_card_visa".into()));
+
+    assert_eq!(replayed_order(&db, &lost).await, lost.id);
+    let stranger = request_of(Uuid::max(), 100, "EUR", &lost.key);
+    let refused = idempotency::replay(&Outbox::new(db), &stranger).await;
+    assert_matches!(refused, Err(OrderError::KeyMismatch));
+}
+
+#[tokio::test]
+async fn a_retry_before_the_repair_cancels_the_lost_order_whatever_the_server_had_computed() {
+    let db = database().await;
+    let [lost, retry] = [(); 2].map(|()| request_with_key(100, "key"));
+    place(&db, &retry).await.unwrap();
+
+    repair_order(&db, &lost, Duration::from_secs(60)).await;
+
+    assert_eq!(cancelled_after_timeouts(&db).await, [lost.id]);
+    assert_eq!(replayed_order(&db, &retry).await, retry.id);
+}
+
+#[tokio::test]
 async fn of_the_orders_of_one_request_only_the_newest_stays_in_any_order_of_repair() {
     let db = database().await;
     let mut repeated = Vec::new();
@@ -396,13 +438,13 @@ async fn of_the_orders_of_one_request_only_the_newest_stays_in_any_order_of_repa
 async fn the_repairer_cancels_no_order_that_the_client_has_asked_for_or_that_is_declined() {
     let db = database().await;
     let a_moment = Duration::from_secs(60);
-    for (key, amount, age) in [
-        ("another-body", 200, a_moment),
-        ("expired", 100, KEY_RETENTION + a_moment),
-        ("declined", 100, a_moment),
+    for (key, customer, age) in [
+        ("another-customer", Uuid::max(), a_moment),
+        ("expired", Uuid::nil(), KEY_RETENTION + a_moment),
+        ("declined", Uuid::nil(), a_moment),
     ] {
         let lost = request_with_key(100, key);
-        let newer = request_with_key(amount, key);
+        let newer = request_of(customer, 100, "EUR", key);
         place(&db, &newer).await.unwrap();
         repair_order(&db, &lost, age).await;
         if key == "declined" {

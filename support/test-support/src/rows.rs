@@ -88,8 +88,9 @@ pub async fn columns_without_a_value(db: &PgPool, table: &str) -> Vec<String> {
     without_a_value
 }
 
-/// Returns each row of the tables that are not the library's, as its table's name and its JSON, in
-/// sorted order. Times are left out, because they come from the clock.
+/// Returns each row of the tables that are not the library's, as its table's name and its JSON, and
+/// the type and key of each scheduled timeout, in sorted order. Times are left out, because they come from
+/// the clock.
 pub async fn rows_of_own_tables(db: &PgPool) -> Vec<String> {
     let queries = "
         SELECT format('SELECT concat(%L, to_jsonb(t) - %L::text[]) FROM %s t', attrelid::regclass || ' ',
@@ -102,7 +103,8 @@ pub async fn rows_of_own_tables(db: &PgPool) -> Vec<String> {
     let tables = sqlx::query_scalar("SELECT tablename::text FROM pg_tables");
     let tables: Vec<String> = tables.fetch_all(&library).await.unwrap();
     let queries = sqlx::query_scalar(queries).bind(tables).fetch_all(db);
-    let queries: Vec<String> = queries.await.unwrap();
+    let mut queries: Vec<String> = queries.await.unwrap();
+    queries.push("SELECT concat_ws(' ', 'timeout', event_type, key) FROM inbox_timeouts".into());
     let all = AssertSqlSafe(queries.join(" UNION ALL ") + " ORDER BY 1");
     sqlx::query_scalar(all).fetch_all(db).await.unwrap()
 }
