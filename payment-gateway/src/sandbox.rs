@@ -1,5 +1,5 @@
 //! A provider for development, which runs inside the service and moves no money. You choose the
-//! outcome of a charge with the order's amount.
+//! outcome of a charge with the order's amount or its payment method.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -15,6 +15,9 @@ use super::{
 
 /// The sandbox declines an amount that ends in these digits, such as 513.
 const DECLINED_ENDING: i64 = 13;
+
+/// It also declines this payment method, as Stripe does in its test mode.
+const DECLINED_METHOD: &str = "pm_card_chargeDeclined";
 
 /// A charge of this amount stays pending for [`PENDING_TIME`], and is then captured.
 const PENDING_AMOUNT: i64 = 1414;
@@ -57,7 +60,11 @@ impl Gateway for Sandbox {
         {
             return Ok(charge);
         }
+        let method = request.payment_method.as_ref().map(|method| &*method.0);
         let status = match request.amount {
+            _ if method == Some(DECLINED_METHOD) => {
+                ChargeStatus::Declined("card_declined".to_owned())
+            }
             PENDING_AMOUNT => ChargeStatus::Pending,
             amount if amount % 100 == DECLINED_ENDING => {
                 ChargeStatus::Declined("insufficient_funds".to_owned())

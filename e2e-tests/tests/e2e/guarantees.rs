@@ -85,6 +85,14 @@ async fn each_order_outcome_is_published_in_order_by_both_services() {
 }
 
 #[tokio::test]
+async fn the_sandbox_declines_a_payment_method_at_any_price() {
+    let pair = Pair::start().await;
+    let method = Some("pm_card_chargeDeclined");
+    let order = pair.api.place_with(Uuid::new_v4(), 12_500, "EUR", method);
+    pair.await_status(order.await.unwrap().id, "declined").await;
+}
+
+#[tokio::test]
 async fn the_checker_finds_every_kind_of_violation() {
     let gateway = MockGateway::start(|_| Reply::Done).await;
     let pair = Pair::builder()
