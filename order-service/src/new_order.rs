@@ -38,7 +38,7 @@ impl NewOrder {
     /// Returns what the customer has to pay.
     pub fn price(&self) -> Money {
         // Add a rule: the client names the price, because this example has no catalogue. A real shop
-        // must compute it, or a customer can choose to pay one cent: see docs/shop.md.
+        // must compute it, or a customer can choose to pay one cent: see docs/change-the-pair.md.
         let Total { amount, currency } = self.total.clone();
         Money { amount, currency }
     }
