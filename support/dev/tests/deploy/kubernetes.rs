@@ -275,7 +275,7 @@ async fn a_second_release_rolls_out_only_after_its_own_migration() -> anyhow::Re
     }
     let first = cluster.release(folder, "shop:1.0.0").await?;
     ensure!(first.status.success(), describe(&first));
-    assert_eq!(cluster.running_images().await?, ["shop:1.0.0"; 5]);
+    assert_eq!(cluster.running_images().await?, ["shop:1.0.0"; 4]);
     let is_granted = format!(
         "SELECT has_table_privilege('{}_run', 'shop.outbox_events', 'INSERT')",
         database.name
@@ -286,13 +286,13 @@ async fn a_second_release_rolls_out_only_after_its_own_migration() -> anyhow::Re
     cluster.set_urls(&urls).await?;
     let failed = cluster.release(folder, "shop:1.1.0").await?;
     assert_eq!(failed.status.code(), Some(1), "{}", describe(&failed));
-    assert_eq!(cluster.running_images().await?, ["shop:1.0.0"; 5]);
+    assert_eq!(cluster.running_images().await?, ["shop:1.0.0"; 4]);
 
     urls["migrate"] = url("migrate").into();
     cluster.set_urls(&urls).await?;
     let second = cluster.release(folder, "shop:1.1.0").await?;
     ensure!(second.status.success(), describe(&second));
-    assert_eq!(cluster.running_images().await?, ["shop:1.1.0"; 5]);
+    assert_eq!(cluster.running_images().await?, ["shop:1.1.0"; 4]);
     // The hourly audit may have run meanwhile.
     assert_eq!(
         cluster
