@@ -118,7 +118,7 @@ WITH (autovacuum_analyze_threshold = 2000, autovacuum_vacuum_threshold = 2000,
 CREATE INDEX idempotency_keys_oldest ON idempotency_keys (created_at);
 
 -- Makes `outboxctl audit` compare the table `orders` with the outbox, and check that no order has
--- two events of one type. See outbox-core/src/admin/hooks.rs.
+-- two events of one type. See outboxctl/src/admin/hooks.rs.
 CREATE FUNCTION outboxctl_aggregates()
 RETURNS TABLE (table_name text, aggregate_type text, each_event_once boolean, unique_column text)
 LANGUAGE sql AS $$ VALUES ('orders', 'order', true, NULL) $$;

@@ -655,6 +655,8 @@ CREATE TABLE parked_events (
     is_predecessor_missing boolean     NOT NULL DEFAULT false,
     parked_at              timestamptz NOT NULL DEFAULT now(),
     last_error             text,
+    -- For operators: the end of the handler's pause, if the event was last parked during one.
+    paused_until           timestamptz,
 
     PRIMARY KEY (event_id, consumer),
     CONSTRAINT parked_events_reason_is_known CHECK (reason IN ('gap', 'ready', 'retry')),

@@ -221,7 +221,7 @@ FOR EACH STATEMENT EXECUTE FUNCTION commit_synchronously();
 ----------------------------------------------------------------------------------------------------
 -- For operators
 --
--- outboxctl calls these three functions: see outbox-core/src/admin/hooks.rs.
+-- outboxctl calls these three functions: see outboxctl/src/admin/hooks.rs.
 
 -- Returns the money that the gateway may hold for an order that is not paid. The three parts find the
 -- intents of dead letters, the refunds that have failed or are overdue, and the charges whose outcome
@@ -232,7 +232,7 @@ FOR EACH STATEMENT EXECUTE FUNCTION commit_synchronously();
 CREATE FUNCTION outboxctl_problems() RETURNS TABLE (payment_id uuid, problem text)
 LANGUAGE sql STABLE AS $$
     SELECT payment_id,
-           format('charge %s of %s minor units of %s for order %s has no payment and is not refunded: its event became a dead letter',
+           format('charge %s of %s minor units of %s for order %s has no payment and is not refunded: its event became a dead letter. Retry the event, or if it is discarded, follow docs/rare/refunds.md#the-orders-event-is-a-dead-letter',
                   payment_id, amount, currency, order_id)
     FROM charge_intents
     WHERE closed_at IS NULL AND is_dead_letter
@@ -278,23 +278,23 @@ LANGUAGE sql AS $$ VALUES ('payments', 'payment', true, 'order_id') $$;
 
 -- Returns what the gateway has done for these events, for a timeline and for the preview of a discard.
 -- A payment has the id of the event that asked for it, so the function finds the payments by these ids.
+--
+-- The service knows only when it has stored the gateway's answer, which for a dead letter can be days
+-- after the charge. So a step says "by this time".
 CREATE FUNCTION outboxctl_timeline(event_ids uuid[])
 RETURNS TABLE (event_id uuid, at timestamptz, actor text, description text)
 LANGUAGE sql STABLE AS $$
-    SELECT id, CASE WHEN status IN ('refund_pending', 'refunded') THEN created_at ELSE updated_at END, 'payment gateway',
-           CASE status WHEN 'pending' THEN 'pending: charge ' || charge_id
-                       WHEN 'declined' THEN 'declined: ' || reason
-                       ELSE 'took the money: charge ' || charge_id END
+    SELECT id, updated_at, 'payment gateway',
+           CASE status WHEN 'pending' THEN 'had not decided yet: charge ' || charge_id
+                       WHEN 'declined' THEN 'declined by this time: ' || reason
+                       WHEN 'captured' THEN 'took the money by this time: charge ' || charge_id
+                       WHEN 'refund_pending' THEN 'began a refund by this time: charge ' || charge_id
+                       ELSE 'returned the money by this time: charge ' || charge_id END
     FROM payments
     WHERE id = ANY (event_ids)
     UNION ALL
-    SELECT id, updated_at, 'payment gateway',
-           CASE status WHEN 'refunded' THEN 'returned' ELSE 'is returning' END || ' the money of charge ' || charge_id
-    FROM payments
-    WHERE id = ANY (event_ids) AND status IN ('refund_pending', 'refunded')
-    UNION ALL
-    SELECT payment_id, requested_at, 'payment gateway',
-           'was asked for the money, and no result is stored: the customer may have been charged'
+    SELECT payment_id, created_at, 'payment gateway',
+           'may have been asked for the money since, and no result is stored: the customer may have been charged'
     FROM charge_intents
     WHERE payment_id = ANY (event_ids)
     UNION ALL

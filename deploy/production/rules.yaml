@@ -310,6 +310,7 @@ spec:
               or inbox_gaps{service="payment-service"} > 0
               or inbox_unhandled_events{service="payment-service"} > 0
               or inbox_parked_events{service="order-service"} > 0
+              or gateway_wrong_key == 1
             )
           for: 5m
           labels: { severity: critical }

@@ -354,6 +354,20 @@ tests:
               runbook_url: docs/runbook.md#timeoutsoverdue
       - { alertname: TimeoutsOverdue, eval_time: 6m, exp_alerts: [] }
 
+  - name: a wrong key in a running instance makes orders stuck, without any order
+    interval: 1m
+    input_series:
+      - { series: 'gateway_wrong_key{service="payment-service"}', values: 0 1x6 0 }
+    alert_rule_test:
+      - alertname: OrdersStuck
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { service: payment-service, severity: critical }
+            exp_annotations:
+              summary: "payment-service: events from or to this service are stuck, so customers may have paid for orders that are pending or cancelled"
+              runbook_url: docs/runbook.md#ordersstuck
+      - { alertname: OrdersStuck, eval_time: 8m, exp_alerts: [] }
+
   - name: orders are not stuck because a subscription has a new name
     interval: 1m
     input_series:

@@ -7,7 +7,7 @@
 //! - Charges and refunds can be pending, and a charge can change without a request.
 //! - The path `/other` stands for another account, in which a look-up finds nothing.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -179,6 +179,11 @@ impl MockGateway {
         self.server.books().forbids_look_ups = false;
     }
 
+    /// Answers the next look-ups with these statuses, one for each.
+    pub fn fail_look_ups(&self, statuses: impl IntoIterator<Item = StatusCode>) {
+        self.server.books().look_up_errors.extend(statuses);
+    }
+
     /// Answers each look-up of this one payment with 410.
     pub fn erase(&self, payment_id: Uuid) {
         self.server.books().erased_payment = Some(payment_id);
@@ -258,6 +263,7 @@ struct Books {
     attempts: HashMap<(String, bool), usize>,
     look_ups: Vec<Uuid>,
     forbids_look_ups: bool,
+    look_up_errors: VecDeque<StatusCode>,
     erased_payment: Option<Uuid>,
     api_key: Option<&'static str>,
     effects: Vec<(String, Value)>,
@@ -291,6 +297,9 @@ async fn handle(
     if method == Method::GET {
         if server.books().forbids_look_ups {
             return StatusCode::FORBIDDEN.into_response();
+        }
+        if let Some(status) = server.books().look_up_errors.pop_front() {
+            return status.into_response();
         }
         if parameters
             .payment_id

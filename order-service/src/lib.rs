@@ -89,6 +89,8 @@ fn handlers() -> Handlers {
         .on::<PaymentCaptured>(PaymentEventHandler)
         .on::<PaymentDeclined>(PaymentEventHandler)
         .on::<PaymentRefunded>(PaymentEventHandler)
+        // The stream has no other type today. One that payment-service adds later is not skipped, but
+        // waits for a handler, or for its name in this list.
         .ignoring(&[])
         // Only for speed. Sharing is safe here, because these handlers only change rows, and leave
         // nothing in the transaction that the next event could inherit. Remove this line before a

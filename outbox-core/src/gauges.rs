@@ -10,7 +10,7 @@ use sqlx::{FromRow, PgPool};
 use strum::VariantNames;
 
 use crate::consumer::Subscription;
-use crate::consumer::parked_store::ParkedReason;
+use crate::consumer::parking::store::ParkedReason;
 use crate::db::incidents::IncidentKind;
 use crate::db::with_db_timeout;
 use crate::nats::broker::{Broker, BrokerError};

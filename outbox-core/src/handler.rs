@@ -16,7 +16,7 @@ use crate::db::DbErrorClass;
 use crate::db::database_epoch::{EarlierCalls, EpochSource};
 use crate::event::Envelope;
 use crate::outbox::{self, Transaction, ensure_open};
-use crate::telemetry::health::error_chain;
+use crate::telemetry::error_chain;
 
 /// How long the default `handle_batch` lets one event take in a transaction that several events
 /// share. A slower event would hold up the others, so the batch fails, and each event gets a

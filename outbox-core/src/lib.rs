@@ -27,9 +27,6 @@ mod util;
 // You can read the main path without these modules, because it imports them only in `runtime`, which starts
 // them in the background: `recovery` deals with data that the database or the broker has lost,
 // `retention` deletes old rows, `gauges` measures the backlog, and `rebuild` fills a projection again.
-#[cfg(feature = "admin")]
-#[doc(hidden)]
-pub mod admin;
 #[cfg(feature = "cdc")]
 pub mod cdc;
 mod gauges;

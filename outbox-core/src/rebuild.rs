@@ -1,4 +1,4 @@
-//! Fills a projection again after [`admin::rebuild`](crate::admin::rebuild) has emptied its tables
+//! Fills a projection again after `outboxctl rebuild` has emptied its tables
 //! and its inbox.
 //!
 //! That command leaves a row in `inbox_rebuilds`, which says where to go on in the stream. The

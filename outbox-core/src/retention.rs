@@ -10,21 +10,23 @@
 use std::time::Duration;
 
 use sqlx::{AssertSqlSafe, PgPool};
-use tokio::time::Instant;
 
 use crate::config::{RetentionConfig, Table};
 use crate::db::{interval, with_db_timeout};
 use crate::telemetry::health::Health;
 use crate::telemetry::metric;
 
-/// How long retention waits when nothing is left to delete, and how often it measures the lag.
+/// How long retention waits when nothing is left to delete.
 const INTERVAL: Duration = Duration::from_secs(60);
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Maximum number of rows that one statement deletes. A batch of this size takes milliseconds, and
 /// lets vacuum keep up.
-pub(crate) const BATCH_SIZE: i64 = 1_000;
+pub const BATCH_SIZE: i64 = 1_000;
+
+/// How many rows retention deletes from one table before the next table gets its turn.
+const ROWS_PER_TURN: u64 = 100 * BATCH_SIZE as u64;
 
 /// Deletes old rows in small batches. The statements skip locked rows, so any number of instances
 /// can run retention on one database.
@@ -71,29 +73,40 @@ impl Retention {
     /// for deletion. For example, if rows stay 14 days and the oldest row is 15 days old, the lag
     /// is one day.
     pub async fn measure(&self) -> sqlx::Result<()> {
+        let mut result = Ok(());
         for Table {
             name, since, age, ..
         } in &self.tables
         {
             // This is cheap on a large table, because `min` reads only one end of the index.
             let lag = format!(
-                "SELECT extract(epoch FROM now() - $1::interval - min({since}))::float8 FROM {name}"
+                "SELECT greatest(extract(epoch FROM now() - $1::interval - min({since})), 0)::float8 FROM {name}"
             );
-            let query = sqlx::query_scalar(AssertSqlSafe(lag))
-                .bind(interval(*age))
-                .fetch_one(&self.db);
-            let lag: Option<f64> = with_db_timeout(query).await?;
-            metrics::gauge!(metric::RETENTION_LAG, "table" => *name)
-                .set(lag.unwrap_or_default().max(0.0));
+            let query = sqlx::query_scalar::<_, f64>(AssertSqlSafe(lag)).bind(interval(*age));
+            match with_db_timeout(query.fetch_one(&self.db)).await {
+                Ok(lag) => metrics::gauge!(metric::RETENTION_LAG, "table" => *name).set(lag),
+                Err(error) => result = Err(error),
+            }
         }
-        Ok(())
+        result
     }
 
-    /// Deletes up to one batch of 1,000 rows from each table. Returns the largest number of rows
-    /// deleted from any one table, so a result of 1,000 means that more rows may be due.
+    /// Gives each table one turn, and returns the largest number of rows deleted from any of them.
+    ///
+    /// A table that fails, for example because a foreign key points to one of its rows, does not
+    /// hold the others up. Its error is returned at the end.
     pub async fn run_once(&self) -> sqlx::Result<u64> {
-        let mut largest = 0;
+        let mut turns = Vec::new();
         for table in &self.tables {
+            turns.push(self.clean(table).await);
+        }
+        let mut turns = turns.into_iter();
+        turns.try_fold(0, |largest, removed| Ok(largest.max(removed?)))
+    }
+
+    async fn clean(&self, table: &Table) -> sqlx::Result<u64> {
+        let mut total = 0;
+        loop {
             let delete = sqlx::query(table.delete)
                 .bind(interval(table.age))
                 .bind(BATCH_SIZE)
@@ -102,31 +115,25 @@ impl Retention {
             if removed > 0 {
                 tracing::debug!(table = table.name, removed, "retention removed old rows");
             }
-            largest = largest.max(removed);
-        }
-        Ok(largest)
-    }
-
-    /// Deletes old rows until the future is dropped. A failure is reported to `health` and retried.
-    pub async fn run(self, health: Health) {
-        let mut next_measurement = Instant::now();
-        loop {
-            let removed = self.measure_and_remove(&mut next_measurement).await;
-            health.report("retention", &removed);
-            match removed {
-                Ok(removed) if removed == BATCH_SIZE as u64 => tokio::task::yield_now().await,
-                Ok(_) => tokio::time::sleep(INTERVAL).await,
-                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+            total += removed;
+            if removed < BATCH_SIZE as u64 || total >= ROWS_PER_TURN {
+                return Ok(total);
             }
         }
     }
 
-    async fn measure_and_remove(&self, next_measurement: &mut Instant) -> sqlx::Result<u64> {
-        if *next_measurement <= Instant::now() {
-            self.measure().await?;
-            *next_measurement = Instant::now() + INTERVAL;
+    /// Deletes old rows until the future is dropped. A failure is reported to `health` and retried.
+    pub async fn run(self, health: Health) {
+        loop {
+            let measured = self.measure().await;
+            let removed = measured.and(self.run_once().await);
+            health.report("retention", &removed);
+            match removed {
+                Ok(ROWS_PER_TURN..) => {}
+                Ok(_) => tokio::time::sleep(INTERVAL).await,
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+            }
         }
-        self.run_once().await
     }
 }
 
@@ -143,7 +150,7 @@ impl Retention {
 /// An aggregate whose events 8 and 9 are deleted may never have had events 1 to 7, so a consumer may
 /// still have both parked. If `append_next` then began at 1, those old changes would take effect after
 /// seven newer ones. So `counters` keeps the highest sequence, unless event 1 is deleted with it.
-pub(crate) const DELETE_PUBLISHED: &str = "
+pub const DELETE_PUBLISHED: &str = "
 WITH old AS (
     SELECT event_id, stream_sequence, aggregate_type, aggregate_id, aggregate_sequence FROM outbox_deliveries
     WHERE published_at < now() - $1::interval

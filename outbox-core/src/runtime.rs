@@ -21,8 +21,9 @@ use crate::config::{
     ensure,
 };
 use crate::consumer::releases::Registrations;
+use crate::consumer::releases::new_name;
 use crate::consumer::subscription::TIMEOUTS;
-use crate::consumer::{Consumer, Handlers, Subscription, new_name};
+use crate::consumer::{Consumer, Handlers, Subscription};
 use crate::db::background_pool;
 use crate::db::migrate::{ensure_migrated, migrations};
 use crate::db::preflight::{SetupError, preflight};

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use outbox_core::admin::{
-    self, InboxEvent, InboxFilter, InboxTable, Operator, OperatorError, Selection, Unhandled,
+use crate::admin::{
+    self, InboxEvent, InboxFilter, InboxTable, Operator, OperatorError, Pause, Resolution,
+    Selection, Unhandled,
 };
-
-use crate::format::{events, shell_word};
+use crate::format::{events, shell_word, time};
 use crate::output::optional;
 
 /// Returns a line for each missing handler that one of `listed` waits for.
@@ -23,10 +23,12 @@ pub async fn missing_handlers(
     }
     let mut unhandled = admin::unhandled(operator).await?;
     unhandled.retain(|missing| needed.contains(&(&missing.consumer, &missing.event_type)));
-    Ok(unhandled.iter().map(missing_handler).collect())
+    let service = operator.service().await?;
+    let lines = unhandled.iter().map(|it| missing_handler(it, &service));
+    Ok(lines.collect())
 }
 
-pub fn missing_handler(unhandled: &Unhandled) -> String {
+pub fn missing_handler(unhandled: &Unhandled, service: &str) -> String {
     let Unhandled {
         consumer,
         event_type,
@@ -36,12 +38,12 @@ pub fn missing_handler(unhandled: &Unhandled) -> String {
     format!(
         "no running release of {consumer} handles {event_type} in version {event_version}, which holds up {}: {}",
         events(unhandled.events),
-        cure(unhandled, "")
+        cure(unhandled, service)
     )
 }
 
-/// Says what to do about a missing handler. `place` stands before the command, if there is one.
-pub fn cure(unhandled: &Unhandled, place: &str) -> String {
+/// Says what to do about a missing handler of `service`.
+pub fn cure(unhandled: &Unhandled, service: &str) -> String {
     if unhandled.has_other_version {
         return "deploy a handler for that version".to_owned();
     }
@@ -51,10 +53,37 @@ pub fn cure(unhandled: &Unhandled, place: &str) -> String {
         "deploy a handler, or skip the type for good"
     };
     format!(
-        "{choice}{place}: outboxctl ignore {} --subscription {}",
+        "{choice} with the database of {service}: outboxctl ignore {} --subscription {}",
         shell_word(&unhandled.event_type),
         shell_word(&unhandled.consumer)
     )
+}
+
+pub fn describe_pause(pause: &Pause) -> String {
+    format!(
+        "{} pauses its calls for {} until {}, because the other system has asked for that",
+        pause.consumer,
+        pause.event_type,
+        time(&pause.until)
+    )
+}
+
+/// Returns what an operator must know about a retry or a discard of these events.
+pub async fn warnings(
+    operator: &Operator,
+    resolution: Resolution,
+    events: &[InboxEvent],
+) -> Result<Vec<String>, OperatorError> {
+    if resolution == Resolution::Discard {
+        let calls = earlier_calls(operator, events).await?;
+        return Ok(lost_effects(events).into_iter().chain(calls).collect());
+    }
+    let pauses = admin::pauses(operator).await?;
+    let lines = pauses.iter().filter(|_| !events.is_empty()).map(|pause| {
+        let pause = describe_pause(pause);
+        format!("A retry that calls the same system must wait: {pause}.")
+    });
+    Ok(lines.collect())
 }
 
 /// Returns the reason of an event, and explains it if it is only the database's word.
@@ -104,15 +133,6 @@ pub async fn earlier_event(
 fn aggregate(event: &InboxEvent) -> String {
     let [kind, key] = [&event.published_aggregate_type, &event.aggregate_id].map(optional);
     format!("{kind}/{key}")
-}
-
-/// Returns what an operator must know about a discard of these events.
-pub async fn cost_of_discard(
-    operator: &Operator,
-    discarded: &[InboxEvent],
-) -> Result<Vec<String>, OperatorError> {
-    let calls = earlier_calls(operator, discarded).await?;
-    Ok(lost_effects(discarded).into_iter().chain(calls).collect())
 }
 
 /// Returns a warning if a third party has been called for any of these events, because no discard

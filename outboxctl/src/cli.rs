@@ -4,8 +4,8 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use futures::FutureExt;
-use outbox_core::admin::{self, InboxTable, OperatorError};
 
+use crate::admin::{self, InboxTable, OperatorError};
 use crate::commands::{
     audit, erase, ignore, inbox, incidents, list, purge, rebuild, release, replay, republish,
     requeue, serve, show, status, timeouts,

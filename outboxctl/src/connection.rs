@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use outbox_core::Broker;
-use outbox_core::admin::Operator;
 use service_kit::config::BrokerArgs;
 use service_kit::{ConnectionSettings, StartError};
 use sqlx::postgres::PgPoolOptions;
 
+use crate::admin::Operator;
 use crate::error::Error;
 
 const NO_DATABASE: Error = Error::Usage("neither DATABASE_URL nor --database-url is set");

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use outbox_core::admin::OperatorError;
+use crate::admin::OperatorError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {

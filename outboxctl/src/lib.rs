@@ -1,5 +1,7 @@
-//! The operator's CLI and web UI. The queries and repairs are in `outbox_core::admin`.
+//! The operator's CLI and web UI. Both show what the queries and repairs of `admin` return.
 
+#[doc(hidden)]
+pub mod admin;
 mod advice;
 mod cli;
 mod commands;

@@ -5,11 +5,11 @@ use std::io::{self, ErrorKind, Write};
 use std::process::ExitCode;
 
 use anstyle::{AnsiColor, Style};
-use outbox_core::admin::{DryRun, Impact};
 use serde::Serialize;
 use textwrap::WordSeparator;
 use textwrap::core::Word;
 
+use crate::admin::{DryRun, Impact};
 use crate::format::{escape, escape_line, fields, time};
 
 const WIDTH: usize = 80;

@@ -1,10 +1,7 @@
 //! Finds the problems in a status.
 
-use outbox_core::admin::{
-    ConsumerStatus, Gap, InboxTable, Incident, NO_HANDLER, ParkedCount, Status,
-};
-
-use crate::advice::missing_handler;
+use crate::admin::{ConsumerStatus, Gap, InboxTable, Incident, NO_HANDLER, ParkedCount, Status};
+use crate::advice::{describe_pause, missing_handler};
 use crate::format::{counted, duration, events, shell_word, url};
 
 /// A backlog without progress for this long is a stall.
@@ -89,6 +86,19 @@ pub fn problems<'a>(
         .collect()
 }
 
+/// Says why events are parked, whether or not they have waited long enough to be a problem.
+pub fn causes(status: &Status) -> Vec<String> {
+    let errors = status.parked.iter().filter_map(|parked| {
+        let error = parked.error.as_ref()?;
+        Some(format!(
+            "a handler of {} has failed: {error}",
+            parked.consumer
+        ))
+    });
+    let pauses = status.pauses.iter().map(describe_pause);
+    pauses.chain(errors).collect()
+}
+
 fn outbox_problems(status: &Status) -> Vec<Problem> {
     let mut problems = Vec::new();
     let mut add = |text, link| problems.push(Problem::new(text, Some(link)));
@@ -170,7 +180,8 @@ fn inbox_problems(status: &Status) -> Vec<Problem> {
             "/parked",
             &[("subscription", &unhandled.consumer), ("error", &reason)],
         );
-        Problem::new(missing_handler(unhandled), link).of_kind("types without a handler")
+        Problem::new(missing_handler(unhandled, &status.service), link)
+            .of_kind("types without a handler")
     });
     let stored = |text, table, subscription: &str| {
         let command = format!(
@@ -184,8 +195,10 @@ fn inbox_problems(status: &Status) -> Vec<Problem> {
         Problem::new(format!("{text}: {command}"), Some(link))
     };
     let parked = status.parked.iter().filter_map(|parked| {
+        let mut pauses = status.pauses.iter();
+        let is_unpaused = pauses.all(|pause| pause.consumer != parked.consumer);
         Some(stored(
-            describe_parked(parked)?,
+            describe_parked(parked, is_unpaused)?,
             InboxTable::Parked,
             &parked.consumer,
         ))
@@ -275,7 +288,7 @@ fn describe_gap(gap: &Gap) -> String {
     )
 }
 
-fn describe_parked(parked: &ParkedCount) -> Option<String> {
+fn describe_parked(parked: &ParkedCount, is_unpaused: bool) -> Option<String> {
     let ParkedCount {
         consumer, reason, ..
     } = parked;
@@ -283,7 +296,7 @@ fn describe_parked(parked: &ParkedCount) -> Option<String> {
         return None;
     }
     // Due events alone prove nothing: they may wait for the retry budget, or for a free slot.
-    if parked.overdue > 0 && parked.idle_seconds > STALL_SECONDS {
+    if is_unpaused && parked.overdue > 0 && parked.idle_seconds > STALL_SECONDS {
         return Some(format!(
             "{} parked for {consumer} and due, but no consumer takes them",
             events(parked.overdue)

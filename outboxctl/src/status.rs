@@ -2,17 +2,16 @@
 
 use std::time::Duration;
 
-use outbox_core::admin::{
-    self, ConsumerStatus, Operator, OperatorError, Status, StreamStatus, consumer_status,
-    stream_status,
-};
-use outbox_core::nats::REQUEST_TIMEOUT;
-use outbox_core::nats::{BrokerError, OutboxStream};
+use outbox_core::nats::{BrokerError, OutboxStream, REQUEST_TIMEOUT};
 use outbox_core::telemetry::error_chain;
 use outbox_core::{Broker, StreamSpec};
 use serde::Serialize;
 use tokio::time::timeout;
 
+use crate::admin::{
+    self, ConsumerStatus, Operator, OperatorError, Status, StreamStatus, consumer_status,
+    stream_status,
+};
 use crate::problems::{Problem, problems};
 
 /// The status of one service.

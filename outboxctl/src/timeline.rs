@@ -4,10 +4,6 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use outbox_core::Broker;
-use outbox_core::admin::{
-    self, EventAction, EventRow, InboxState, InboxTable, Operator, OperatorError, ServiceHistory,
-    Subject, Unhandled,
-};
 use outbox_core::telemetry::error_chain;
 use serde::Serialize;
 use time::OffsetDateTime;
@@ -15,7 +11,11 @@ use time::format_description::well_known::Rfc3339;
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use crate::advice::cure;
+use crate::admin::{
+    self, EventAction, EventRow, InboxState, InboxTable, Operator, OperatorError, Pause,
+    ServiceHistory, Subject, Unhandled,
+};
+use crate::advice::{cure, describe_pause};
 
 /// Where a step happened. The order sorts steps with equal times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
@@ -52,7 +52,7 @@ pub struct Wait {
     pub event_type: String,
     /// Continues a sentence that begins with the event's type.
     pub reason: String,
-    /// `None` if no attempt is planned.
+    /// `None` unless the event only waits for a time.
     pub next_attempt_at: Option<String>,
     pub remedy: Option<Remedy>,
 }
@@ -135,6 +135,7 @@ impl Timeline {
     ) -> Result<Self, OperatorError> {
         let mut timeline = Self::default();
         let mut unhandled = Vec::new();
+        let mut pauses = Vec::new();
         for operator in operators {
             let history = admin::history(operator, subject)
                 .await
@@ -154,25 +155,27 @@ impl Timeline {
                     Some(step.event_id),
                 ));
             }
-            if timeline.broker_error.is_none()
-                && history
-                    .outbox
-                    .iter()
-                    .any(|event| event.stream_sequence.is_some())
-            {
+            // An unpublished event has no message, but a broker that is down explains its wait.
+            let needs_broker =
+                |it: &EventRow| it.stream_sequence.is_some() || !broker.is_connected();
+            if timeline.broker_error.is_none() && history.outbox.iter().any(needs_broker) {
                 let result = timeout(
                     broker_timeout,
                     timeline.add_messages(operator, broker, &history),
                 )
                 .await;
-                timeline.broker_error = result
-                    .unwrap_or(Err(OperatorError::TimedOut(broker_timeout)))
-                    .err()
-                    .map(|error| error_chain(&error));
+                timeline.broker_error = match result {
+                    Ok(result) => result.err().map(|error| error_chain(&error)),
+                    Err(_elapsed) => Some("the broker does not respond".to_owned()),
+                };
             }
             if history.inbox.iter().any(|it| it.unhandled_type.is_some()) {
                 let missing = admin::unhandled(operator).await;
                 unhandled.extend(missing.map_err(|error| operator.context(error))?);
+            }
+            if history.inbox.iter().any(|it| it.next_attempt_at.is_some()) {
+                let found = admin::pauses(operator).await;
+                pauses.extend(found.map_err(|error| operator.context(error))?);
             }
             timeline.databases.push(history);
         }
@@ -212,7 +215,7 @@ impl Timeline {
                 history
                     .inbox
                     .iter()
-                    .filter_map(|record| inbox_wait(record, service, &unhandled)),
+                    .filter_map(|record| inbox_wait(record, service, &unhandled, &pauses)),
             );
         }
         timeline
@@ -361,7 +364,12 @@ fn lost_wait(event: &EventRow, service: &str) -> Wait {
     }
 }
 
-fn inbox_wait(record: &InboxState, service: &str, unhandled: &[Unhandled]) -> Option<Wait> {
+fn inbox_wait(
+    record: &InboxState,
+    service: &str,
+    unhandled: &[Unhandled],
+    pauses: &[Pause],
+) -> Option<Wait> {
     let InboxState { consumer, .. } = record;
     let (place, cause, retry) = match (record.dead_letter_id, &record.waits_for) {
         (Some(id), _) => (
@@ -383,11 +391,20 @@ fn inbox_wait(record: &InboxState, service: &str, unhandled: &[Unhandled]) -> Op
     let is_needed = |it: &&Unhandled| {
         it.consumer == *consumer && record.unhandled_type.as_ref() == Some(&it.event_type)
     };
-    let advice = unhandled.iter().find(is_needed).map(|missing| {
-        let cure = cure(missing, &format!(" with the database of {service}"));
-        Remedy::Advice(format!("To repair it, {cure}"))
-    });
-    let detail = record.reason.as_deref().unwrap_or_default();
+    let advice = unhandled
+        .iter()
+        .find(is_needed)
+        .map(|missing| Remedy::Advice(format!("To repair it, {}", cure(missing, service))));
+    let mut detail = record.reason.clone().unwrap_or_default();
+    let mut next_attempt_at = record.next_attempt_at.clone();
+    let is_own = |it: &&Pause| {
+        it.consumer == *consumer && record.event_type.as_ref() == Some(&it.event_type)
+    };
+    if let (Some(at), Some(pause)) = (&mut next_attempt_at, pauses.iter().find(is_own)) {
+        detail = format!("{detail}; {}", describe_pause(pause));
+        // RFC 3339 in one time zone sorts as text.
+        *at = pause.until.clone().max(at.clone());
+    }
     Some(Wait {
         service: service.to_owned(),
         event_type: record
@@ -396,7 +413,7 @@ fn inbox_wait(record: &InboxState, service: &str, unhandled: &[Unhandled]) -> Op
             .unwrap_or("A message")
             .to_owned(),
         reason: format!("is {place} in {consumer}, and waits for {cause} ({detail})"),
-        next_attempt_at: record.next_attempt_at.clone(),
+        next_attempt_at,
         remedy: retry.or(advice),
     })
 }

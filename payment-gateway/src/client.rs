@@ -2,14 +2,16 @@
 //! It also classifies the failures that mean the same with every provider, such as a refused
 //! connection or a 429.
 
+use std::fmt::Display;
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use reqwest::header::{HeaderMap, HeaderValue, RETRY_AFTER};
 use reqwest::{Method, RequestBuilder, StatusCode, Url};
 use serde::de::DeserializeOwned;
-use service_kit::StartError;
 
-use crate::config::{API_KEY_SETTING, URL_SETTING};
+use crate::config::{API_KEY_SETTING, URL_SETTING, invalid};
 use crate::{GatewayConfig, GatewayError};
 
 const MAX_RESPONSE_BYTES: usize = 256 * 1024;
@@ -29,10 +31,10 @@ pub struct Client {
 
 impl Client {
     /// Fails if the URL is malformed, or if the API key does not fit into a header.
-    pub fn new(config: &GatewayConfig) -> Result<Self, StartError> {
+    pub fn new(config: &GatewayConfig) -> io::Result<Self> {
         if let Some(Err(_)) = config.api_key.as_deref().map(HeaderValue::from_str) {
             let problem = "must be one line, without control characters";
-            return Err(StartError::setting(API_KEY_SETTING, problem));
+            return Err(invalid(API_KEY_SETTING, problem));
         }
         let mut http = reqwest::Client::builder()
             .timeout(config.timeout)
@@ -42,9 +44,7 @@ impl Client {
         if matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]")) {
             http = http.no_proxy();
         }
-        let http = http
-            .build()
-            .map_err(|error| StartError::setting(URL_SETTING, error))?;
+        let http = http.build().map_err(|error| invalid(URL_SETTING, error))?;
         Ok(Self {
             http,
             url,
@@ -80,10 +80,10 @@ impl Client {
     }
 }
 
-fn base_url(url: &str) -> Result<Url, StartError> {
+fn base_url(url: &str) -> io::Result<Url> {
     let scheme = url.split(':').next().unwrap_or_default();
     let start = scheme.find('+').map_or(0, |plus| plus + 1);
-    Url::parse(&url[start..]).map_err(|error| StartError::setting(URL_SETTING, error))
+    Url::parse(&url[start..]).map_err(|error| invalid(URL_SETTING, error))
 }
 
 /// A response that has arrived whole.
@@ -92,23 +92,39 @@ pub struct Response {
     pub status: StatusCode,
     /// The body, which may quote a secret.
     pub body: Vec<u8>,
+    /// The header `Request-Id`, which the support of a provider such as Stripe asks for.
+    request_id: Option<String>,
 }
 
 impl Response {
+    /// Returns the text of an error about this response, which ends with the id of its request.
+    pub fn describe(&self, problem: impl Display) -> String {
+        match &self.request_id {
+            Some(id) => format!("{problem} (Request-Id {id:.100})"),
+            None => problem.to_string(),
+        }
+    }
+
+    /// Logs the id of the request, for an error that has no place for it. The reason of a declined
+    /// charge, for example, goes to the customer.
+    pub fn log_refusal(&self) {
+        if let Some(request_id) = &self.request_id {
+            let status = self.status.as_u16();
+            tracing::info!(status, request_id, "the gateway has refused a request");
+        }
+    }
+
     /// Parses the body of a successful response. Any other response becomes `InDoubt`, because the
     /// provider may have acted on the request.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, GatewayError> {
         if !self.status.is_success() {
-            return Err(GatewayError::in_doubt(self.status));
+            return Err(GatewayError::in_doubt(self.describe(self.status)));
         }
         // The error names only the position, because serde's own message quotes the body, and the
         // body may contain the payment method.
         serde_json::from_slice(&self.body).map_err(|error| {
-            GatewayError::in_doubt(format!(
-                "invalid response at line {}, column {}",
-                error.line(),
-                error.column()
-            ))
+            let place = format!("line {}, column {}", error.line(), error.column());
+            GatewayError::in_doubt(self.describe(format!("invalid response at {place}")))
         })
     }
 }
@@ -124,18 +140,27 @@ pub async fn fetch_page(request: RequestBuilder) -> Result<Response, GatewayErro
 }
 
 async fn send_up_to(request: RequestBuilder, max_bytes: usize) -> Result<Response, GatewayError> {
-    let mut response = request
-        .send()
-        .await
-        .map_err(|error| transport_error(&error))?;
-    let status = response.status();
-    let retry_after = retry_after(response.headers());
+    let mut incoming = request.send().await.map_err(transport_error)?;
+    let status = incoming.status();
+    let retry_after = retry_after(incoming.headers());
+    let request_id = incoming.headers().get("request-id");
+    let mut response = Response {
+        status,
+        body: Vec::new(),
+        request_id: request_id.and_then(|id| Some(id.to_str().ok()?.to_owned())),
+    };
+    // A service keeps checking a wrong key, so only the first refusal in a row is logged.
+    static WAS_REFUSED: AtomicBool = AtomicBool::new(false);
+    let was_refused = WAS_REFUSED.swap(status == StatusCode::UNAUTHORIZED, Ordering::Relaxed);
     if status == StatusCode::UNAUTHORIZED {
+        if !was_refused {
+            response.log_refusal();
+        }
         return Err(GatewayError::WrongKey);
     }
     if status == StatusCode::TOO_MANY_REQUESTS {
         return Err(GatewayError::Unavailable {
-            reason: status.to_string(),
+            reason: response.describe(status),
             retry_after,
         });
     }
@@ -143,22 +168,17 @@ async fn send_up_to(request: RequestBuilder, max_bytes: usize) -> Result<Respons
     // 503 when it has lost the response of the server behind it.
     if status == StatusCode::SERVICE_UNAVAILABLE && retry_after.is_some() {
         return Err(GatewayError::InDoubt {
-            reason: status.to_string(),
+            reason: response.describe(status),
             retry_after,
         });
     }
-    let mut body = Vec::new();
-    while let Some(chunk) = response
-        .chunk()
-        .await
-        .map_err(|error| transport_error(&error))?
-    {
-        body.extend_from_slice(&chunk);
-        if body.len() > max_bytes {
+    while let Some(chunk) = incoming.chunk().await.map_err(transport_error)? {
+        response.body.extend_from_slice(&chunk);
+        if response.body.len() > max_bytes {
             return Err(GatewayError::in_doubt("the response is too large"));
         }
     }
-    Ok(Response { status, body })
+    Ok(response)
 }
 
 /// Returns the wait that the header `Retry-After` asks for. The header holds either a number of
@@ -177,7 +197,7 @@ fn retry_after(headers: &HeaderMap) -> Option<Duration> {
 
 /// Classifies a failure of the connection. Only a failure to connect proves that the request had no
 /// effect. The text of reqwest's error is left out, because its URL may contain a secret.
-fn transport_error(error: &reqwest::Error) -> GatewayError {
+fn transport_error(error: reqwest::Error) -> GatewayError {
     if error.is_connect() {
         return GatewayError::Unavailable {
             reason: "no connection".to_owned(),

@@ -1,12 +1,10 @@
 //! The settings of a provider.
 
-use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use std::{fmt, io};
 
 use aws_lc_rs::digest::{SHA256, digest};
-use service_kit::StartError;
-use service_kit::config::secret;
 
 use crate::Gateway;
 
@@ -48,7 +46,7 @@ impl GatewayConfig {
 
     /// Returns these settings with the URL and the API key that their files have now, which is how
     /// a provider gets them. Fails if a file cannot be read.
-    pub fn read_files(&self) -> Result<Self, StartError> {
+    pub fn read_files(&self) -> io::Result<Self> {
         Ok(Self {
             url: secret(URL_SETTING, &self.url)?,
             api_key: optional_secret(API_KEY_SETTING, self.api_key.as_deref())?,
@@ -60,7 +58,7 @@ impl GatewayConfig {
     /// Reads an environment variable that only your provider needs. If it has the form `file:PATH`,
     /// the service creates the provider again whenever that file changes. Fails if the variable is
     /// missing or empty, or if its file cannot be read.
-    pub fn own_setting(&self, name: &str) -> Result<String, StartError> {
+    pub fn own_setting(&self, name: &str) -> io::Result<String> {
         let value = read_variable(name)?;
         self.own().push((name.to_owned(), value.clone()));
         Ok(value)
@@ -68,7 +66,7 @@ impl GatewayConfig {
 
     /// Returns true if a provider that was created with `earlier` has the values that the files of
     /// these settings have now. Fails if a file cannot be read.
-    pub fn is_unchanged_since(&self, earlier: &Self) -> Result<bool, StartError> {
+    pub fn is_unchanged_since(&self, earlier: &Self) -> io::Result<bool> {
         for (name, value) in earlier.own().iter() {
             if read_variable(name)? != *value {
                 return Ok(false);
@@ -83,7 +81,7 @@ impl GatewayConfig {
     }
 
     /// Returns the present value of `GATEWAY_WEBHOOK_SECRET`. Fails if its file cannot be read.
-    pub fn read_webhook_secret(&self) -> Result<Option<String>, StartError> {
+    pub fn read_webhook_secret(&self) -> io::Result<Option<String>> {
         optional_secret("GATEWAY_WEBHOOK_SECRET", self.webhook_secret.as_deref())
     }
 
@@ -108,14 +106,30 @@ impl fmt::Debug for GatewayConfig {
     }
 }
 
-fn read_variable(name: &str) -> Result<String, StartError> {
+/// Returns the error for a setting that cannot be used.
+pub(crate) fn invalid(setting: &str, problem: impl fmt::Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, format!("{setting}: {problem}"))
+}
+
+/// Reads `value`, or the file of `file:PATH`, without the newline or the byte order mark of an editor.
+fn secret(setting: &str, value: &str) -> io::Result<String> {
+    let is_padding = |c: char| c.is_whitespace() || c == '\u{feff}';
+    let text = match value.trim_matches(is_padding).strip_prefix("file:") {
+        Some(path) => std::fs::read_to_string(path)
+            .map_err(|error| invalid(setting, format!("{path}: {error}")))?,
+        None => value.to_owned(),
+    };
+    Ok(text.trim_matches(is_padding).to_owned())
+}
+
+fn read_variable(name: &str) -> io::Result<String> {
     let value = std::env::var(name).ok();
     optional_secret(name, value.as_deref())?
-        .ok_or_else(|| StartError::setting(name, "is required for this provider, as UTF-8"))
+        .ok_or_else(|| invalid(name, "is required for this provider, as UTF-8"))
 }
 
 /// Reads a secret that need not be set. An empty value counts as not set.
-fn optional_secret(setting: &str, value: Option<&str>) -> Result<Option<String>, StartError> {
+fn optional_secret(setting: &str, value: Option<&str>) -> io::Result<Option<String>> {
     let secret = value.map(|value| secret(setting, value)).transpose()?;
     Ok(secret.filter(|secret| !secret.is_empty()))
 }

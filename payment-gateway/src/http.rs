@@ -1,6 +1,8 @@
 //! The gateway for any server that speaks the HTTP protocol of docs/protocol.md. Usually that server
 //! is an adapter of yours in front of your provider.
 
+use std::io;
+
 use async_trait::async_trait;
 use opentelemetry::global;
 use opentelemetry_http::HeaderInjector;
@@ -8,7 +10,6 @@ use reqwest::header::HeaderMap;
 use reqwest::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use service_kit::StartError;
 use time::OffsetDateTime;
 use uuid::Uuid;
 
@@ -158,7 +159,7 @@ impl Gateway for HttpGateway {
 
 impl HttpGateway {
     /// Sends no request. Fails if the URL or the API key is malformed.
-    pub fn new(config: &GatewayConfig) -> Result<Self, StartError> {
+    pub fn new(config: &GatewayConfig) -> io::Result<Self> {
         Ok(Self {
             client: Client::new(config)?,
         })

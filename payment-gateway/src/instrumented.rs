@@ -1,7 +1,6 @@
 //! The spans and the metric of the calls to a provider.
 
 use async_trait::async_trait;
-use outbox_core::telemetry::TRACE;
 use reqwest::header::HeaderMap;
 use time::OffsetDateTime;
 use tracing::Instrument;
@@ -85,7 +84,7 @@ async fn observe<T>(
     outcome: impl Fn(&T) -> &'static str,
 ) -> Result<T, GatewayError> {
     let span = tracing::trace_span!(
-        target: TRACE,
+        target: "trace", // as for all spans that the service exports
         "gateway",
         otel.name = call,
         otel.kind = "client",

@@ -26,7 +26,6 @@ use std::fmt;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use outbox_core::HandlerError;
 pub use reqwest;
 use reqwest::header::HeaderMap;
 use serde::{Deserialize, Serialize};
@@ -355,16 +354,6 @@ impl GatewayError {
                 *retry_after
             }
             Self::Rejected(_) | Self::WrongKey => None,
-        }
-    }
-
-    /// Converts this error into a handler error that makes the library retry the event. Such
-    /// retries never make the event a dead letter, because the fault lies with the gateway and not
-    /// with the event.
-    pub fn retry(self) -> HandlerError {
-        match self.retry_after() {
-            Some(delay) => HandlerError::RetryAfter(delay, self.into()),
-            None => HandlerError::Unavailable(self.into()),
         }
     }
 }

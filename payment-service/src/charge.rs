@@ -19,6 +19,7 @@ use outbox_core::{ExternalHandler, HandlerError, Received, Transaction};
 use payment_gateway::{Charge, ChargeRequest, ChargeStatus, Gateway, GatewayError};
 
 use crate::charge_intent::{self, ChargeIntents, Intent};
+use crate::gateway::retry;
 use crate::orders::OrderCreated;
 use crate::payment::{EXPIRED, Report};
 use crate::settlement::Settlement;
@@ -74,7 +75,7 @@ impl ExternalHandler<OrderCreated> for ChargeHandler {
 impl ChargeHandler {
     pub fn new(settlement: Settlement) -> Self {
         Self {
-            intents: ChargeIntents::new(settlement.db.clone()),
+            intents: ChargeIntents::new(settlement.outbox.clone()),
             settlement,
         }
     }
@@ -123,12 +124,20 @@ impl ChargeHandler {
             return Ok(None);
         }
         let result = gateway.look_up(&intent.query()).await;
-        // If a shop's first URL or key is mistyped, the intent would name a charge that no account knows,
-        // and `guard` would take the right settings for another account.
-        if result.is_err() && !store::may_have_real_charge(&self.settlement.db).await? {
+        if result.is_err() {
+            self.withdraw_before_first_charge(intent).await?;
+        }
+        result.map_err(retry)
+    }
+
+    /// Deletes the intent of a failed look-up, but only in a shop that has never had a real charge. Its
+    /// first URL or key may be mistyped. The intent would then name a charge that no account knows, and
+    /// `guard` would take the right settings for another account.
+    async fn withdraw_before_first_charge(&self, intent: &Intent) -> Result<(), HandlerError> {
+        if !store::may_have_real_charge(&self.settlement.outbox).await? {
             self.intents.withdraw(intent).await?;
         }
-        result.map_err(GatewayError::retry)
+        Ok(())
     }
 
     /// Asks the gateway for the money. `prepared_id` names a charge that an earlier call has
@@ -159,11 +168,11 @@ impl ChargeHandler {
             // `withdraw` deletes the intent, which saves the retry a look-up.
             Err(error @ (GatewayError::Unavailable { .. } | GatewayError::WrongKey)) => {
                 self.intents.withdraw(intent).await?;
-                Err(error.retry())
+                Err(retry(error))
             }
             // The gateway may have taken the money. The intent stays, so the retry begins with a
             // look-up.
-            Err(error @ GatewayError::InDoubt { .. }) => Err(error.retry()),
+            Err(error @ GatewayError::InDoubt { .. }) => Err(retry(error)),
         }
     }
 
@@ -183,7 +192,7 @@ impl ChargeHandler {
         match self.intents.record_rejection(intent).await? {
             None => Ok(Report::NoCharge(reason)),
             Some(age) if age < self.settlement.processing_time => {
-                Err(GatewayError::Rejected(reason).retry())
+                Err(retry(GatewayError::Rejected(reason)))
             }
             Some(_) => Ok(Report::NoChargeYet(reason)),
         }

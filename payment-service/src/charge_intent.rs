@@ -13,14 +13,12 @@
 //! If the payment is never stored, the intent remains, and the module `monitor` raises an alert.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use outbox_core::telemetry::error_chain;
 use outbox_core::{
-    EarlierCalls, Envelope, Error, GroupCommit, HandlerError, Outbox, Received, Transaction,
-    acquire, column,
+    EarlierCalls, Error, GroupCommit, HandlerError, Outbox, Received, Transaction, acquire, column,
 };
 use payment_gateway::{ChargeQuery, GatewayError, PreparedCharges};
 use sqlx::{PgExecutor, PgPool};
@@ -38,9 +36,25 @@ const SECOND_PAYMENT: &str = "the order has a payment already";
 
 /// An event that asks for money, and the fingerprint of the gateway that is to charge it.
 pub struct NewIntent {
-    pub envelope: Arc<Envelope>,
+    pub payment_id: Uuid,
     pub order: OrderCreated,
+    /// The key of the event's aggregate and its sequence, by which `monitor` follows the event.
+    pub position: (String, i64),
+    pub ordered_at: Option<OffsetDateTime>,
     pub fingerprint: String,
+}
+
+impl NewIntent {
+    pub fn of(event: &Received<OrderCreated>, fingerprint: &str) -> Self {
+        let envelope = &event.envelope;
+        Self {
+            payment_id: envelope.id,
+            order: event.data.clone(),
+            position: (envelope.aggregate.key.clone(), envelope.sequence),
+            ordered_at: envelope.appended_at(),
+            fingerprint: fingerprint.to_owned(),
+        }
+    }
 }
 
 /// A row of `charge_intents`, as [`insert`] returns it.
@@ -86,19 +100,19 @@ pub async fn insert(
         RETURNING payment_id, is_repeat, charge_id, abandoned_at IS NOT NULL AS "is_written_off!",
                   ordered_at AS "ordered_at!", requested_at
         "#,
-        &column(intents, |new| new.envelope.id),
+        &column(intents, |new| new.payment_id),
         &column(intents, |new| new.order.order_id),
         &column(intents, |new| new.order.total.amount),
         &column(intents, |new| &new.order.total.currency) as _,
-        &column(intents, |new| &new.envelope.aggregate.key) as _,
-        &column(intents, |new| new.envelope.sequence),
-        &column(intents, |new| new.envelope.appended_at()) as _,
+        &column(intents, |new| &new.position.0) as _,
+        &column(intents, |new| new.position.1),
+        &column(intents, |new| new.ordered_at) as _,
         &column(intents, |new| &new.fingerprint) as _,
     )
     .fetch_all(db)
     .await?;
     let mut rows: HashMap<_, _> = rows.into_iter().map(|row| (row.payment_id, row)).collect();
-    let rows = intents.iter().map(|new| rows.remove(&new.envelope.id));
+    let rows = intents.iter().map(|new| rows.remove(&new.payment_id));
     Ok(rows.collect())
 }
 
@@ -200,8 +214,9 @@ pub struct ChargeIntents {
 }
 
 impl ChargeIntents {
-    pub fn new(db: PgPool) -> Self {
-        let inserts = GroupCommit::new(Outbox::new(db.clone()), |outbox, intents| {
+    pub fn new(outbox: Outbox) -> Self {
+        let db = outbox.pool().clone();
+        let inserts = GroupCommit::new(outbox, |outbox, intents| {
             Box::pin(async move { insert(&mut *acquire(outbox.pool()).await?, intents).await })
         });
         Self { db, inserts }
@@ -218,12 +233,7 @@ impl ChargeIntents {
         event: &Received<OrderCreated>,
         fingerprint: &str,
     ) -> Result<Option<Intent>, HandlerError> {
-        let new = NewIntent {
-            envelope: Arc::clone(&event.envelope),
-            order: event.data.clone(),
-            fingerprint: fingerprint.to_owned(),
-        };
-        match self.inserts.submit(new).await {
+        match self.inserts.submit(NewIntent::of(event, fingerprint)).await {
             Ok(Some(row)) => return Ok(Some(Intent::new(event, row).await?)),
             Ok(None) => {}
             // The violation does not prove that the order has a second event, because a concurrent

@@ -23,6 +23,7 @@ mod store;
 // Refunds, and payments that are not final at once.
 mod refund;
 mod settlement;
+mod webhook;
 
 // What surrounds them. The providers themselves are in the crate `payment-gateway`.
 mod config;
@@ -45,7 +46,7 @@ use service_kit::{AppState, Database, Service, StartError};
 use crate::charge::ChargeHandler;
 use crate::config::{Command, Config};
 use crate::gateway::guard::{Account, Guard};
-use crate::gateway::{Connect, monitor, webhook};
+use crate::gateway::{Connect, monitor};
 use crate::operator::{audit, confirm_move, write_off};
 use crate::orders::{OrderCancelled, OrderCreated};
 use crate::refund::RefundHandler;
@@ -97,7 +98,7 @@ async fn start(service: Service, config: Config, connect: Connect) -> Result<Exi
     let settlement = {
         let guard = Arc::clone(&guard);
         move |state: &AppState| Settlement {
-            db: state.db.clone(),
+            outbox: state.outbox.clone(),
             guard,
             processing_time: config.gateway_processing_time,
             deadline: config.payment_deadline,

@@ -36,12 +36,16 @@ const HIDDEN_REASONS: [&str; 4] = [
 const MIN_CHECK_DELAY: Duration = Duration::from_secs(2);
 const MAX_CHECK_DELAY: Duration = Duration::from_mins(10);
 
+/// The look-ups of a payment that is written off end after this many errors in a row. They take more
+/// than half an hour, so that they outlast an ordinary outage of the gateway.
+pub const MAX_ERRORS_AFTER_WRITE_OFF: u32 = 12;
+
 /// A refund that stays pending for this long raises the alert. `outboxctl_problems()` has the same
 /// limit for a payment that is `refund_pending`.
 const MAX_REFUND_TIME: Duration = Duration::from_hours(14 * 24);
 
 /// `pending` → `captured` | `declined`; `captured` → `refund_pending` → `refunded`. Each pending
-/// state may be skipped.
+/// state may be skipped, and a refund that fails leads from `refund_pending` back to `captured`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ToSchema, sqlx::Type)]
 #[serde(rename_all = "snake_case")]
 #[sqlx(type_name = "text", rename_all = "snake_case")]
@@ -109,9 +113,19 @@ pub enum Report {
     /// The gateway has not done what the service asked, because of this error. The payment keeps
     /// its status.
     Error(String),
+    /// The payment is written off, and this many look-ups in a row have failed. Nothing changes.
+    Unanswered { errors: u32 },
 }
 
 impl Report {
+    /// Returns the count of [`Self::Unanswered`], and 0 for any other report.
+    pub fn errors(&self) -> u32 {
+        match self {
+            Self::Unanswered { errors } => *errors,
+            _ => 0,
+        }
+    }
+
     pub fn is_disputed(&self) -> bool {
         matches!(self, Self::Charge(charge) if charge.status == ChargeStatus::Disputed)
     }
@@ -153,7 +167,7 @@ impl Payment {
             Report::Charge(charge) => self.follow_charge(charge),
             Report::NoCharge(reason) | Report::NoChargeYet(reason) => self.decline(reason),
             Report::Expired(_) => self.decline(EXPIRED),
-            Report::Error(_) => {}
+            Report::Error(_) | Report::Unanswered { .. } => {}
         }
         if self.wants_refund() || matches!(self.status, Status::Declined | Status::Refunded) {
             self.follow_refund(report);
@@ -205,7 +219,13 @@ impl Payment {
         );
         self.refund_error = match report {
             Report::NoCharge(_) | Report::NoChargeYet(_) => None,
-            Report::Expired(error) | Report::Error(error) => Some(error.clone()),
+            // Each request has another id, which would make each repeated error a change.
+            Report::Expired(error) | Report::Error(error) => {
+                let cause = |error: &str| error.split(" (Request-Id ").next().map(str::to_owned);
+                let earlier = self.refund_error.take_if(|it| cause(it) == cause(error));
+                earlier.or_else(|| Some(error.clone()))
+            }
+            Report::Unanswered { .. } => self.refund_error.take(),
             Report::Charge(charge) => match &charge.status {
                 // A declined or refunded payment keeps its status, so only this error can show that
                 // its refund is overdue.
@@ -313,6 +333,9 @@ impl Payment {
         if !self.needs_check(report, deadline) {
             return None;
         }
+        if let Report::Unanswered { errors } = report {
+            return Some(MAX_CHECK_DELAY.min(MIN_CHECK_DELAY * 2_u32.pow(errors - 1)));
+        }
         // Waiting for half of the time that has passed gives an exponential backoff without a
         // counter. For example, a payment that has been pending for 60 seconds is looked up again
         // 30 seconds later.
@@ -331,7 +354,7 @@ impl Payment {
     /// needed.
     fn needs_check(&self, report: &Report, deadline: Duration) -> bool {
         match (self.status, report) {
-            (Status::Pending, _) => true,
+            (Status::Pending, _) | (_, Report::Unanswered { .. }) => true,
             _ if self.written_off_at.is_some() => false,
             (Status::RefundPending, _) => true,
             (Status::Captured, Report::Charge(charge)) => {
@@ -520,5 +543,22 @@ mod tests {
                 .as_secs()
         };
         assert_eq!([0, 60, 3_600, 86_370].map(delay_at), [2, 30, 600, 30]);
+        let after = |errors| pending().next_check(&Report::Unanswered { errors }, DEADLINE);
+        let total: Duration = (1..MAX_ERRORS_AFTER_WRITE_OFF).filter_map(after).sum();
+        assert_eq!(total.as_secs() / 60, 37);
+    }
+
+    #[test]
+    fn an_error_that_differs_only_in_its_request_id_changes_nothing() {
+        let mut payment = pending();
+        payment.status = Status::Declined;
+        for (error, stored) in [
+            ("a (Request-Id 1)", "a (Request-Id 1)"),
+            ("a (Request-Id 2)", "a (Request-Id 1)"),
+            ("b (Request-Id 3)", "b (Request-Id 3)"),
+        ] {
+            payment.follow(&Report::Error(error.to_owned()));
+            assert_eq!(payment.refund_error.as_deref(), Some(stored));
+        }
     }
 }

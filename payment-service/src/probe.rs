@@ -5,9 +5,6 @@
 //! instance, and would then charge customers without storing their payments. So the probe also runs
 //! the statements of a charge, and rolls them back. It never calls the gateway.
 
-use std::sync::Arc;
-
-use outbox_core::testing::envelope;
 use outbox_core::{BoxError, EventContext, Outbox};
 use uuid::Uuid;
 
@@ -43,8 +40,10 @@ pub async fn run(outbox: Outbox) -> Result<(), BoxError> {
     .execute(&mut *tx)
     .await?;
     let new = NewIntent {
-        envelope: Arc::new(envelope(order.order_id, 1, &order)?),
+        payment_id: Uuid::now_v7(),
         order: order.clone(),
+        position: (order.order_id.to_string(), 1),
+        ordered_at: None,
         fingerprint,
     };
     let intent = charge_intent::insert(&mut *tx, &[new]).await?.pop();

@@ -26,9 +26,10 @@ impl ExternalHandler<OrderCancelled> for RefundHandler {
 
     async fn call(&self, event: &Received<OrderCancelled>) -> Result<Self::Output, HandlerError> {
         let settlement = &self.0;
+        let db = settlement.outbox.pool();
         let order_id = event.data.order_id;
-        let record = store::request_refund(&settlement.db, order_id).await?;
-        let payment = store::find_by_order(&settlement.db, order_id).await?;
+        let record = store::request_refund(db, order_id).await?;
+        let payment = store::find_by_order(db, order_id).await?;
         let Some(payment) =
             payment.filter(|p| !matches!(p.status, Status::Declined | Status::Refunded))
         else {
@@ -40,7 +41,7 @@ impl ExternalHandler<OrderCancelled> for RefundHandler {
             record == RefundRecord::New && event.earlier_calls().await? == EarlierCalls::Recorded;
         let report = match &payment.charge_id {
             Some(charge_id) if is_first_call => settlement.refund(&payment, charge_id).await?,
-            _ => settlement.check(&payment).await?,
+            _ => settlement.check(&payment, 0).await?,
         };
         Ok(Some((payment.id, report)))
     }

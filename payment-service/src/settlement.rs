@@ -16,15 +16,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{
-    DomainEvent, EventContext, ExternalHandler, HandlerError, Received, Transaction, timeouts,
+    DomainEvent, EventContext, ExternalHandler, HandlerError, Outbox, Received, Transaction,
+    timeouts,
 };
 use payment_gateway::{Charge, ChargeQuery, ChargeStatus, GatewayError, RefundRequest};
 use serde::{Deserialize, Serialize};
-use sqlx::PgPool;
 use uuid::Uuid;
 
 use crate::gateway::guard::Guard;
-use crate::payment::{CAME_BACK, EXPIRED, Payment, Report, Status};
+use crate::gateway::retry;
+use crate::payment::{CAME_BACK, EXPIRED, MAX_ERRORS_AFTER_WRITE_OFF, Payment, Report, Status};
 use crate::store::RefundRecord;
 use crate::{events, outbox, store};
 
@@ -32,6 +33,9 @@ use crate::{events, outbox, store};
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CheckPayment {
     pub payment_id: Uuid,
+    /// How many look-ups in a row have failed since the payment was written off.
+    #[serde(default)]
+    pub errors: u32,
 }
 
 impl DomainEvent for CheckPayment {
@@ -43,7 +47,7 @@ impl DomainEvent for CheckPayment {
 /// the same rules whichever message has prompted the change.
 #[derive(Clone)]
 pub struct Settlement {
-    pub db: PgPool,
+    pub outbox: Outbox,
     pub guard: Arc<Guard>,
     /// How long the gateway may go on working on a request that has timed out here
     /// (`GATEWAY_PROCESSING_TIME`).
@@ -57,8 +61,8 @@ impl ExternalHandler<CheckPayment> for Settlement {
     type Output = Option<Report>;
 
     async fn call(&self, timeout: &Received<CheckPayment>) -> Result<Option<Report>, HandlerError> {
-        match store::find(&self.db, timeout.data.payment_id).await? {
-            Some(payment) => Ok(Some(self.check(&payment).await?)),
+        match store::find(self.outbox.pool(), timeout.data.payment_id).await? {
+            Some(payment) => Ok(Some(self.check(&payment, timeout.data.errors).await?)),
             None => Ok(None),
         }
     }
@@ -79,17 +83,27 @@ impl ExternalHandler<CheckPayment> for Settlement {
 impl Settlement {
     /// Looks the charge up, and refunds the charge if its money must go back. This method calls the
     /// gateway, so it belongs in a handler's `call`. Pass the result to `store` in `handle`.
-    pub async fn check(&self, payment: &Payment) -> Result<Report, HandlerError> {
+    /// `errors` is that of the [`CheckPayment`], or 0 for any other message.
+    pub async fn check(&self, payment: &Payment, errors: u32) -> Result<Report, HandlerError> {
         let query = ChargeQuery::recorded(payment.id, payment.charge_id.as_deref());
         // A failed look-up leads to a retry even after the deadline, because the customer may have
         // paid in time.
         let gateway = &self.guard.account().await?.gateway;
         let charge = match gateway.look_up(&query).await {
-            // An operator has taken this money over, so nobody would end the retries.
-            Err(error) if payment.written_off_at.is_some() => {
-                return Ok(Report::Expired(error.to_string()));
+            // An operator has taken this money over, so nobody would end the retries of a look-up
+            // that fails for this charge alone. But a refund may have completed, so a short outage
+            // is no reason to give up. The other errors, such as a 429, never concern one charge.
+            Err(
+                error @ GatewayError::InDoubt {
+                    retry_after: None, ..
+                },
+            ) if payment.written_off_at.is_some() => {
+                return Ok(match errors + 1 {
+                    MAX_ERRORS_AFTER_WRITE_OFF.. => Report::Expired(error.to_string()),
+                    errors => Report::Unanswered { errors },
+                });
             }
-            result => result.map_err(GatewayError::retry)?,
+            result => result.map_err(retry)?,
         };
         let unknown = "the gateway does not know the charge".to_owned();
         Ok(match charge {
@@ -116,7 +130,7 @@ impl Settlement {
         // in the meantime. If that check has captured the payment, the order is paid and must keep
         // its money.
         if payment.refund_requested_at.is_none()
-            && store::expire(&self.db, payment).await? == RefundRecord::Unchanged
+            && store::expire(self.outbox.pool(), payment).await? == RefundRecord::Unchanged
         {
             return Ok(Report::Charge(charge));
         }
@@ -145,7 +159,7 @@ impl Settlement {
             // Other failures normally lead to a retry, which stores nothing. But a declined payment
             // raises the alert only once its error is stored.
             Err(error) if payment.status == Status::Declined => Report::Error(error.to_string()),
-            Err(error) => return Err(error.retry()),
+            Err(error) => return Err(retry(error)),
         };
         Ok(report)
     }
@@ -162,7 +176,7 @@ impl Settlement {
         let mut payment = store::lock(tx, payment_id).await?;
         outbox::keep_published_outcome(tx, context, &mut payment).await?;
         self.apply(tx, context, &mut payment, report).await?;
-        if payment.status == Status::Pending {
+        if payment.status == Status::Pending && report.errors() == 0 {
             store::record_check(tx, payment.id).await?;
         }
         if report.is_disputed() {
@@ -197,6 +211,7 @@ impl Settlement {
         if let Some(delay) = payment.next_check(report, self.deadline) {
             let check = CheckPayment {
                 payment_id: payment.id,
+                errors: report.errors(),
             };
             timeouts::schedule(tx.with_context(context), payment.id, delay, &check).await?;
         }

@@ -225,9 +225,9 @@ pub async fn find_by_charge(db: &PgPool, charge_id: &str) -> sqlx::Result<Option
 
 /// Returns true if any payment has a charge at another gateway than the sandbox, or if a restore has
 /// lost payments that are not back yet.
-pub async fn may_have_real_charge(db: &PgPool) -> Result<bool, outbox_core::Error> {
+pub async fn may_have_real_charge(outbox: &Outbox) -> Result<bool, outbox_core::Error> {
     let context = EventContext::new("look-up");
-    let mut tx = Outbox::new(db.clone()).begin_new(&context).await?;
+    let mut tx = outbox.begin_new(&context).await?;
     let has_charge = sqlx::query_scalar!(
         r#"SELECT EXISTS (SELECT FROM payments WHERE charge_id NOT LIKE 'sandbox-%') AS "exists!""#
     );

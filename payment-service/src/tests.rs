@@ -27,7 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 fn unchecked_settlement(db: &PgPool) -> Settlement {
     let config = GatewayConfig::new(SANDBOX, None);
     Settlement {
-        db: db.clone(),
+        outbox: Outbox::new(db.clone()),
         guard: Arc::new(Guard::new(config, crate::gateway::connect).unwrap()),
         processing_time: TIMEOUT,
         deadline: Duration::from_hours(1),

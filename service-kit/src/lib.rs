@@ -30,6 +30,7 @@ pub mod http;
 #[doc(hidden)]
 pub mod telemetry;
 
+mod database_command;
 mod db;
 mod health;
 mod relay;
@@ -38,7 +39,7 @@ mod start;
 mod supervisor;
 mod value;
 
-pub use db::command::Database;
+pub use database_command::Database;
 pub use db::migrate::migrate;
 pub use health::WRONG_SETTINGS;
 pub use relay::run_relay;

@@ -18,6 +18,10 @@ pub enum StartError {
     /// `NATS_URL` cannot be used.
     #[error("NATS_URL: {0}")]
     Broker(#[from] BrokerError),
+    /// A setting or its file cannot be used, according to code that does not know this crate. The
+    /// error's own text must name the setting.
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
     /// A setting has a value that cannot be used.
     #[error("{setting}: {problem}")]
     Setting {

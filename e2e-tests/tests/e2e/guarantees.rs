@@ -6,7 +6,8 @@ use std::time::Duration;
 use e2e_tests::{Counts, MockGateway, Pair, Reply, Service};
 use futures::future::join_all;
 use serde_json::json;
-use test_support::eventually;
+use test_support::await_row;
+use test_support::sql::run;
 use test_support::things::messages;
 use uuid::Uuid;
 
@@ -115,14 +116,12 @@ async fn the_checker_finds_every_kind_of_violation() {
     let lost = Uuid::now_v7();
     let db = &pair.orders_db;
     let peer = &pair.payments_db;
-    sqlx::query("ALTER TABLE payments DROP CONSTRAINT payments_one_per_order")
-        .execute(peer)
-        .await
-        .unwrap();
-    sqlx::query("ALTER TABLE orders DISABLE TRIGGER USER")
-        .execute(db)
-        .await
-        .unwrap();
+    run(
+        peer,
+        "ALTER TABLE payments DROP CONSTRAINT payments_one_per_order",
+    )
+    .await;
+    run(db, "ALTER TABLE orders DISABLE TRIGGER USER").await;
     for (db, damage, about) in [
         (db, "UPDATE orders SET status = 'declined' WHERE id = $1", orders[0]),
         (db, "UPDATE orders SET version = version + 1 WHERE id = $1", orders[1]),
@@ -269,19 +268,8 @@ async fn relays_in_processes_of_their_own_are_woken_by_the_service() {
         relays.push(relay);
     }
     for db in [&pair.orders_db, &pair.payments_db] {
-        eventually(WAIT_TIMEOUT, "the relay listens", async || {
-            let sql = "SELECT count(*) FROM pg_stat_activity
-                             WHERE datname = current_database() AND query LIKE 'LISTEN %'";
-            match sqlx::query_scalar::<_, i64>(sql)
-                .fetch_one(db)
-                .await
-                .unwrap()
-            {
-                0 => Err("not yet"),
-                _ => Ok(()),
-            }
-        })
-        .await;
+        let listening = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND query LIKE 'LISTEN %'";
+        await_row(db, listening).await;
     }
     let mut orders = BTreeSet::new();
     for _ in 0..3 {

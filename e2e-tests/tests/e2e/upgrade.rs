@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use e2e_tests::{Api, MockGateway, Pair, Reply, Service, program, workspace};
 use futures::future::join_all;
-use test_support::{await_rows, eventually, http_client, target_folder};
+use test_support::processes::get_admin;
+use test_support::{await_rows, eventually, target_folder};
 use tokio::process::Command;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::http::send;
 use crate::support::load::under_load;
 
 /// A gateway call takes this long, so that an instance usually has a call in flight when it stops.
@@ -179,7 +179,7 @@ async fn await_rise(service: &Service, metric: &str, label: &str) {
 
 /// Adds up those series of `metric` whose labels contain the text `label`.
 async fn read_counter(service: &Service, metric: &str, label: &str) -> u64 {
-    let metrics = send(http_client().get(service.admin_url("/metrics"))).await;
+    let metrics = get_admin(service, "/metrics").await;
     metrics
         .body
         .lines()

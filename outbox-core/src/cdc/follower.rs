@@ -4,13 +4,10 @@
 //! event, or dies before the mark, the event simply stays unmarked in the outbox. Polling then
 //! claims the event, and takes care of any retries.
 
-use std::fmt;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use futures::future::join;
-use sqlx::postgres::PgConnectOptions;
-use tokio::sync::watch;
 use tokio::time::{sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
@@ -21,12 +18,12 @@ use super::reader::WalReader;
 use super::sequences::SequenceTracker;
 use super::slot::{SlotStatus, is_standby};
 use super::timeout::with_follower_timeout;
+use crate::config::wal::WalConfig;
 use crate::crash_point;
 use crate::relay::Relay;
 use crate::relay::outbox_row::OutboxRow;
 use crate::relay::publish::{AggregateAcks, PUBLISHING};
-use crate::telemetry::health::error_chain;
-use crate::telemetry::metric;
+use crate::telemetry::{error_chain, metric};
 
 /// A full batch is the sign of a burst, after which the follower leaves all events to polling for
 /// this long. Polling works through a burst faster, because it has several batches in flight. If
@@ -38,47 +35,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Interval between attempts to take over as the WAL reader.
 const TAKEOVER_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How a relay reads the WAL.
-#[derive(Clone)]
-#[non_exhaustive]
-pub struct WalConfig {
-    replication: watch::Sender<PgConnectOptions>,
-    /// How old an unmarked event must be before polling takes it. Until then, the event is left to
-    /// the relay that reads the WAL.
-    pub fallback_delay: Duration,
-    /// If PostgreSQL keeps more WAL than this for the replication slot, the relay drops the slot,
-    /// so that the WAL cannot fill the disk.
-    pub max_retained_bytes: i64,
-}
-
-/// Leaves the connect options out, because sqlx would print their password.
-impl fmt::Debug for WalConfig {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WalConfig")
-            .field("fallback_delay", &self.fallback_delay)
-            .field("max_retained_bytes", &self.max_retained_bytes)
-            .finish_non_exhaustive()
-    }
-}
-
-impl WalConfig {
-    /// Reads the WAL through `replication`, which connects to the outbox's database with a role that
-    /// may replicate. Everything else has its default.
-    pub fn new(replication: PgConnectOptions) -> Self {
-        Self {
-            replication: watch::Sender::new(replication),
-            fallback_delay: Duration::from_secs(2),
-            max_retained_bytes: 1 << 30,
-        }
-    }
-
-    /// Replaces the options with which the relay makes its next connection. All clones of a
-    /// `WalConfig` share the options, so keep a clone if you rotate the password.
-    pub fn set_connect_options(&self, replication: PgConnectOptions) {
-        self.replication.send_replace(replication);
-    }
-}
 
 /// Follows the WAL of one outbox.
 #[derive(Debug)]

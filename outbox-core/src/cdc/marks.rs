@@ -10,8 +10,7 @@ use super::timeout::with_follower_timeout;
 use crate::crash_point;
 use crate::db::{begin_indexed, column};
 use crate::relay::outbox_row::OutboxRow;
-use crate::telemetry::health::error_chain;
-use crate::telemetry::metric;
+use crate::telemetry::{error_chain, metric};
 
 /// How long the follower collects marks before it writes them. The wait pays off because a
 /// statement costs little more for many events than for one.

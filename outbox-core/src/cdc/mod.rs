@@ -23,4 +23,4 @@ mod sequences;
 pub(crate) mod slot;
 mod timeout;
 
-pub use self::follower::WalConfig;
+pub use crate::config::wal::WalConfig;

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use sqlx::pool::PoolConnection;
 use sqlx::{PgConnection, Postgres};
 
+use super::batching::distance::Distance;
 use super::called_event::CalledEvent;
-use super::distance::Distance;
 use super::handlers::{CallResult, Handlers};
 use super::inbox::{self, Advanced};
 use super::restore_guard::RestoreGuard;

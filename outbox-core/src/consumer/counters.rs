@@ -3,7 +3,7 @@
 use strum::VariantNames;
 
 use super::commit::Committer;
-use super::parked_store::ParkedReason;
+use super::parking::store::ParkedReason;
 use super::step::Outcome;
 use crate::event::Envelope;
 use crate::telemetry::metric;

@@ -11,7 +11,7 @@ use async_nats::jetstream::stream::{RetentionPolicy, Stream};
 use sqlx::PgPool;
 use time::OffsetDateTime;
 
-use super::other_filters;
+use super::releases::other_filters;
 use super::subscription::{Start, Subscription};
 use crate::config::ConsumerConfig;
 use crate::db::with_db_timeout;

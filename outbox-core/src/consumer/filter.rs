@@ -4,7 +4,7 @@
 use sqlx::PgPool;
 use time::OffsetDateTime;
 
-use super::other_filters::{self, OtherFilter};
+use super::releases::other_filters::{self, OtherFilter};
 use super::subscription::Subscription;
 use crate::db::with_db_timeout;
 use crate::event::WireMessage;

@@ -17,8 +17,8 @@ use sqlx::{FromRow, PgConnection, PgExecutor, Postgres, Row};
 use tracing::Span;
 use uuid::Uuid;
 
-use super::event_types::{self, KnownType};
 use super::handlers::{Handlers, handler_key};
+use super::releases::event_types::{self, KnownType};
 use super::step::{ConsumerError, Outcome};
 use crate::db::lease::Lease;
 use crate::db::{Timestamp, column};
@@ -95,7 +95,7 @@ impl InFlight {
     }
 
     /// The lease on a parked event. A message from the broker has none.
-    pub fn lease(&self) -> Option<&Lease> {
+    pub(crate) fn lease(&self) -> Option<&Lease> {
         self.parked.as_ref()?.lease.as_deref()
     }
 
@@ -121,7 +121,7 @@ impl InFlight {
 pub struct ParkedClaim {
     pub state: ParkedState,
     /// `None` for an event that an aggregate batch has read without claiming it.
-    pub lease: Option<Arc<Lease>>,
+    pub(crate) lease: Option<Arc<Lease>>,
 }
 
 /// The history of a parked event.
@@ -234,42 +234,28 @@ impl InboxState {
     }
 }
 
-/// Binds the consumer as $1, and the ids, sources, aggregate types, keys and sequences of `events`
-/// as the arrays $2 to $6.
-fn bind_events<'q>(
-    sql: &'static str,
-    consumer: &str,
-    events: &[&Envelope],
-) -> Query<'q, Postgres, PgArguments> {
-    sqlx::query(sql)
-        .bind(consumer)
-        .bind(column(events, |e| e.id))
-        .bind(column(events, |e| &e.source))
-        .bind(column(events, |e| &e.aggregate.kind))
-        .bind(column(events, |e| &e.aggregate.key))
-        .bind(column(events, |e| e.sequence))
-}
-
-/// Binds $1 to $6 as `bind_events` does. Also binds the times and the stream sequences of `events`
-/// as the arrays $7 and $8, and as $9 the lowest event id that a handler of these events can
-/// append. $10 is `skipped`, the ids of the events that have no handler.
+/// Binds the parameters of a statement that records `events`. `skipped` has the ids of those without
+/// a handler. The parameters $2 to $8 are arrays, with one element for each event.
 pub fn record_query<'q>(
     sql: &'static str,
     consumer: &str,
     events: &[&InFlight],
     skipped: Vec<Uuid>,
 ) -> Query<'q, Postgres, PgArguments> {
-    let envelopes: Vec<_> = events.iter().map(|d| &*d.event).collect();
-    bind_events(sql, consumer, &envelopes)
-        .bind(column(events, |d| d.event.appended_at().map(Timestamp)))
-        .bind(column(events, |d| d.message.stream_sequence))
-        .bind(
-            events
-                .iter()
-                .map(|d| derived::derived_id_range(d.event.id).0)
-                .min(),
-        )
-        .bind(skipped)
+    let lowest_derived_ids = events
+        .iter()
+        .map(|it| derived::derived_id_range(it.event.id).0);
+    sqlx::query(sql)
+        .bind(consumer) // $1
+        .bind(column(events, |it| it.event.id)) // $2
+        .bind(column(events, |it| &it.event.source)) // $3
+        .bind(column(events, |it| &it.event.aggregate.kind)) // $4
+        .bind(column(events, |it| &it.event.aggregate.key)) // $5
+        .bind(column(events, |it| it.event.sequence)) // $6
+        .bind(column(events, |it| it.event.appended_at().map(Timestamp))) // $7
+        .bind(column(events, |it| it.message.stream_sequence)) // $8
+        .bind(lowest_derived_ids.min()) // $9
+        .bind(skipped) // $10
 }
 
 /// Reads the state of each event, in the order of `events`. The statement takes no lock, so a state
@@ -279,7 +265,13 @@ pub async fn load(
     consumer: &str,
     events: &[&Envelope],
 ) -> sqlx::Result<Vec<InboxState>> {
-    bind_events(LOAD, consumer, events)
+    sqlx::query(LOAD)
+        .bind(consumer)
+        .bind(column(events, |e| e.id))
+        .bind(column(events, |e| &e.source))
+        .bind(column(events, |e| &e.aggregate.kind))
+        .bind(column(events, |e| &e.aggregate.key))
+        .bind(column(events, |e| e.sequence))
         .bind(column(events, |e| handler_key(&e.event_type, e.version)))
         .bind(column(events, |e| &e.event_type))
         .try_map(|row| InboxState::from_row(&row))
@@ -341,7 +333,7 @@ pub async fn record(
     lock_timeout: Duration,
 ) -> sqlx::Result<Advanced> {
     let row = record_query(RECORD, consumer, events, skipped)
-        .bind(lock_timeout.as_millis().to_string())
+        .bind(lock_timeout.as_millis().to_string()) // $11
         .fetch_one(tx)
         .await?;
     Ok(Advanced {
@@ -405,25 +397,6 @@ const RECORD: &str = r#"
                AS may_lack_changes
     FROM advanced"#;
 
-/// Deletes the parked copies of these events, and makes their parked successors due. The caller
-/// must have locked the aggregates, or a successor that is being parked at this moment would be
-/// missed.
-#[cfg(feature = "admin")]
-pub async fn unpark(
-    tx: &mut PgConnection,
-    consumer: &str,
-    events: &[&Envelope],
-) -> sqlx::Result<()> {
-    bind_events(
-        "SELECT inbox_unpark($1, $2, $3, $4, $5, $6)",
-        consumer,
-        events,
-    )
-    .execute(tx)
-    .await?;
-    Ok(())
-}
-
 /// Binds the consumer and the event's source, aggregate type and key as $1 to $4.
 pub fn aggregate_query<'q>(
     sql: &'static str,
@@ -457,19 +430,3 @@ const LOCK: &str = "
     VALUES ($1, $2, $3, $4, 0)
     ON CONFLICT (consumer, source, aggregate_type, aggregate_id) DO UPDATE
     SET last_sequence = stored.last_sequence WHERE false";
-
-/// Raises the aggregate's `last_sequence` to the event's sequence without running a handler. This
-/// is how an operator discards a dead letter. The caller must have locked the aggregate.
-#[cfg(feature = "admin")]
-pub async fn skip(tx: &mut PgConnection, consumer: &str, event: &Envelope) -> sqlx::Result<()> {
-    aggregate_query(SKIP, consumer, event)
-        .bind(event.sequence)
-        .execute(tx)
-        .await?;
-    Ok(())
-}
-
-#[cfg(feature = "admin")]
-const SKIP: &str = "
-    UPDATE inbox_sequences SET last_sequence = $5, last_event_id = NULL, last_event_time = NULL
-    WHERE (consumer, source, aggregate_type, aggregate_id) = ($1, $2, $3, $4) AND last_sequence < $5";

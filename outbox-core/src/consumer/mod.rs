@@ -42,35 +42,31 @@
 //! must wait for an hour therefore holds no memory, no connection and no place in the prefetch
 //! window during that hour.
 
-mod aggregate_batch;
+// The path of an event, from the broker to its commit.
 pub(crate) mod called_event;
 mod commit;
-mod counters;
-mod dead_letters;
-mod distance;
-pub(crate) mod durable;
-mod event_types;
-pub(crate) mod filter;
 pub(crate) mod handlers;
 pub(crate) mod inbox;
 pub(crate) mod limits;
-pub(crate) mod new_name;
 mod ordering;
-pub(crate) mod other_filters;
-mod parked_leases;
-mod parked_loop;
-pub(crate) mod parked_store;
-mod parking;
 mod policy;
 mod process;
 mod pull;
-pub(crate) mod releases;
+pub(crate) mod step;
+
+// What the subscription reads, and what watches the path.
+mod counters;
+pub(crate) mod durable;
+pub(crate) mod filter;
 mod restore_guard;
 pub(crate) mod start;
-pub(crate) mod step;
 pub(crate) mod subscription;
-mod unhandled;
 pub(crate) mod view;
+
+// Beside the path: speed, events that must wait, and two releases that run side by side.
+mod batching;
+pub(crate) mod parking;
+pub(crate) mod releases;
 
 use std::fmt;
 use std::pin::pin;
@@ -87,7 +83,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::filter::MessageFilter;
 pub(crate) use self::handlers::Handlers;
-use self::parked_loop::ParkedLoop;
+use self::parking::parked_loop::ParkedLoop;
 use self::process::Processor;
 use self::pull::Pull;
 pub use self::step::ConsumerError;

@@ -24,7 +24,7 @@ use super::step::Obstacle;
 use crate::config::{Backoff, ConsumerConfig, MAX_PAUSE};
 use crate::db::{DbErrorClass, is_stale_plan};
 use crate::handler::{BoxError, HandlerError};
-use crate::telemetry::health::{Health, error_chain};
+use crate::telemetry::{Health, error_chain};
 
 /// The longest backoff during an outage. However long the outage has lasted, every event is due at
 /// most this long after the outage ends.
@@ -156,10 +156,9 @@ impl FailurePolicy {
                 "{} pauses, because its dependency has asked for a delay", self.component(route)
             );
         }
-        Obstacle::Retry {
-            attempts: in_flight.state().attempts,
+        Obstacle::Paused {
             delay,
-            error,
+            error: Some(error),
         }
     }
 }

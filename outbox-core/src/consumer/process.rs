@@ -19,17 +19,17 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use super::aggregate_batch::AggregateBatches;
+use super::batching::aggregate_batch::AggregateBatches;
 use super::called_event::CalledEvent;
 use super::commit::{Committer, LOCK_TIMEOUT};
 use super::counters::{self, count_outcome};
 use super::handlers::{Handlers, Route};
 use super::inbox::{self, InFlight, InboxState, ParkedClaim, Verdict};
 use super::ordering::WaitingLines;
-use super::other_filters;
-use super::parked_leases::is_overdue;
 use super::parking::Parking;
+use super::parking::leases::is_overdue;
 use super::policy::{self, FailurePolicy};
+use super::releases::other_filters;
 use super::step::{ConsumerError, Obstacle, Outcome, Step};
 use super::subscription::Subscription;
 use crate::config::ConsumerConfig;
@@ -41,8 +41,7 @@ use crate::event::{Envelope, WireMessage};
 use crate::handler::HandlerError;
 use crate::outbox::Outbox;
 use crate::outbox::admission::Admission;
-use crate::telemetry::health::error_chain;
-use crate::telemetry::metric;
+use crate::telemetry::{error_chain, metric};
 use crate::util::sync::lock;
 use crate::util::wakeup::Wakeup;
 
@@ -257,7 +256,7 @@ impl Processor {
             .ok_or(ConsumerError::Stopped)?;
         let permit = match permit {
             Ok(permit) => permit,
-            Err(pause) => return Ok(Step::SetAside(Obstacle::Postpone(pause))),
+            Err(delay) => return Ok(Step::SetAside(Obstacle::Paused { delay, error: None })),
         };
         // Another instance may have claimed this parked event by now, and would make the same call.
         // The event's row is left as it is, because parking the event again would end the other

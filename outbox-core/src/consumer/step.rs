@@ -58,8 +58,13 @@ pub enum Obstacle {
         delay: Duration,
         error: String,
     },
-    /// The event waits for this long, and no failure is counted. This happens if the handler is
-    /// paused, or if the inbox could not record an event that it skips.
+    /// The handler is paused for `delay`, because its dependency has asked for that. Only the event
+    /// that has got that answer has an `error`. No attempt is counted.
+    Paused {
+        delay: Duration,
+        error: Option<String>,
+    },
+    /// The inbox could not record an event that it skips, so the event waits for this long.
     Postpone(Duration),
     /// The event waits for a release that has a handler for it: see `event_types`.
     NoHandler,

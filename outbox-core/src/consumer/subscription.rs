@@ -19,7 +19,7 @@ use crate::nats::wire::UNORDERED_PREFIX;
 use crate::outbox::Error;
 
 /// The name of the subscription that handles timeouts, and the `source` of every timeout.
-pub(crate) const TIMEOUTS: &str = "timeouts";
+pub const TIMEOUTS: &str = "timeouts";
 
 /// Which stream a consumer reads, and under which name.
 ///

@@ -63,6 +63,8 @@ impl LostRange {
 /// An SQL condition that is true if `$stream` has lost the event of `delivery`, and an operator has
 /// accepted that by resolving the `stream_purged` incident. It compares the time as well as the
 /// sequence, because a recreated stream reuses sequences.
+#[doc(hidden)]
+#[macro_export]
 macro_rules! is_in_accepted_purge {
     ($stream:literal) => {
         concat!(
@@ -139,7 +141,7 @@ SET first_sequence = least(loss.first_sequence, excluded.first_sequence),
 RETURNING xmax = 0 AS is_new";
 
 /// Resolves the open incident of this kind and stream, if there is one.
-pub(crate) async fn resolve(
+pub async fn resolve(
     db: impl PgExecutor<'_>,
     kind: IncidentKind,
     stream: &str,

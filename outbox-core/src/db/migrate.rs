@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::db::pooler::is_direct;
 use crate::db::preflight::{SetupError, preflight};
 use crate::db::{with_db_timeout, with_timeout};
-use crate::telemetry::health::error_chain;
+use crate::util::error::error_chain;
 
 /// Maximum duration of all migrations. Split one that takes longer.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(15 * 60);

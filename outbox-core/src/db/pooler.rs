@@ -27,7 +27,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// statement can get the same session every time, and a pooler without support would pass.
 const TEST_ROUNDS: usize = 3;
 
-pub(crate) const UNSUPPORTED_POOLER: &str = "the pooler loses prepared statements or refuses transactions: use \
+pub const UNSUPPORTED_POOLER: &str = "the pooler loses prepared statements or refuses transactions: use \
     PgBouncer 1.21 or newer with max_prepared_statements above 0 in transaction mode, or use session mode";
 
 /// Returns false behind a pooler in any mode.
@@ -43,7 +43,7 @@ pub(crate) async fn is_direct(db: impl PgExecutor<'_>) -> sqlx::Result<bool> {
 /// sqlx numbers the statements of each connection from 1. Through such a pooler, one client's
 /// statement 1 is missing in the next session, or is another client's statement 1, which then
 /// returns false results.
-pub(crate) async fn is_supported(db: &PgPool) -> sqlx::Result<bool> {
+pub async fn is_supported(db: &PgPool) -> sqlx::Result<bool> {
     // The pool reports every failure to connect as a timeout, so a connection of our own goes
     // first. It runs no statement, because only the pool's sessions replace the role's timeouts.
     let options = db.connect_options();

@@ -20,7 +20,7 @@ const TIMESTAMPTZ: Oid = Oid(1184);
 const TIMESTAMPTZ_ARRAY: Oid = Oid(1185);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Timestamp(pub OffsetDateTime);
+pub struct Timestamp(pub OffsetDateTime);
 
 impl Timestamp {
     /// Returns `None` for a value without a date, such as `infinity`.

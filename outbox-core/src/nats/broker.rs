@@ -25,7 +25,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::message::{self, StoredMessage};
-use crate::telemetry::health::error_chain;
+use crate::telemetry::error_chain;
 use crate::util::sync::lock;
 
 /// How long any request to the broker may take, other than a publish.

@@ -15,7 +15,7 @@ use crate::db::replace_nul;
 use crate::event::WireMessage;
 
 /// Converts a message that the broker has delivered to a consumer.
-pub(crate) fn received(message: &jetstream::Message) -> WireMessage {
+pub fn received(message: &jetstream::Message) -> WireMessage {
     WireMessage {
         subject: replace_nul(&message.subject),
         headers: message

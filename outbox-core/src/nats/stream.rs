@@ -24,7 +24,7 @@ use crate::crash_point;
 use crate::event::{StreamSpec, WireMessage};
 use crate::nats::broker::{Broker, BrokerError, REQUEST_TIMEOUT};
 use crate::nats::subject;
-use crate::telemetry::health::error_chain;
+use crate::telemetry::error_chain;
 
 /// The stream that a service owns and publishes to.
 #[derive(Debug, Clone)]
@@ -203,7 +203,7 @@ impl OutboxStream {
 
 /// Returns how long the stream keeps a message. The broker writes zero for "for ever", which
 /// becomes `Duration::MAX` here, so that ages can be compared.
-pub(crate) fn max_age(stream: &stream::Stream) -> Duration {
+pub fn max_age(stream: &stream::Stream) -> Duration {
     let max_age = stream.cached_info().config.max_age;
     if max_age.is_zero() {
         Duration::MAX

@@ -5,18 +5,18 @@
 
 /// Returns the subject of an event. Dots in the event type become `_`, so that the type is one
 /// token and `<prefix>.*` matches every event.
-pub(crate) fn of_event(prefix: &str, event_type: &str) -> String {
+pub fn of_event(prefix: &str, event_type: &str) -> String {
     format!("{prefix}.{}", event_type.replace('.', "_"))
 }
 
 /// Returns true if `filter` matches every subject that `other` matches. For example, `orders.*`
 /// covers `orders.OrderCreated`, but does not cover `orders.>`.
-pub(crate) fn covers(filter: &str, other: &str) -> bool {
+pub fn covers(filter: &str, other: &str) -> bool {
     compare(filter, other, false)
 }
 
 /// Returns true if at least one subject matches both filters.
-pub(crate) fn overlaps(filter: &str, other: &str) -> bool {
+pub fn overlaps(filter: &str, other: &str) -> bool {
     compare(filter, other, true)
 }
 

@@ -78,7 +78,7 @@ pub const MESSAGE_ID: &str = "Nats-Msg-Id";
 /// event or a dead letter, so that the stored copy is later read as unordered too.
 const UNORDERED: &str = "Outbox-Unordered";
 /// The aggregate type of an unordered event is this prefix, followed by the event id.
-pub(crate) const UNORDERED_PREFIX: &str = "unordered:";
+pub const UNORDERED_PREFIX: &str = "unordered:";
 
 /// Names that no extension may have, because CloudEvents or this library uses them. The SQL
 /// function `outbox_append` checks extensions by the same rules, so change both together. Only
@@ -143,7 +143,8 @@ impl WireMessage {
     /// Returns true if `outboxctl replay` has sent this message. The message id of a replay is
     /// `<event id>:<action id>`, where the action id is a UUID. The suffix of a republish is a
     /// number.
-    pub(crate) fn is_replay(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_replay(&self) -> bool {
         let suffix = self
             .headers
             .get(MESSAGE_ID)
@@ -153,7 +154,8 @@ impl WireMessage {
 
     /// Decides whether [`Envelope::read`] reads the message as ordered. The choice belongs to the
     /// receiver, so this overrides any such header that the publisher wrote.
-    pub(crate) fn set_ordered(&mut self, is_ordered: bool) {
+    #[doc(hidden)]
+    pub fn set_ordered(&mut self, is_ordered: bool) {
         if is_ordered {
             self.headers.remove(UNORDERED);
         } else {

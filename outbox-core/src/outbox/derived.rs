@@ -12,12 +12,8 @@
 //! outbox already has that id, because the reconciler has backfilled it from the stream. The
 //! handler repeats only the change of its row.
 
-use sqlx::PgConnection;
 use uuid::{Builder, Uuid, Version};
 
-use super::Error;
-use super::insert::NewEvent;
-use crate::db::column;
 use crate::event::AggregateId;
 
 /// The bytes of a UUIDv7 that hold its timestamp.
@@ -49,7 +45,7 @@ pub(crate) fn event_id(
 }
 
 /// The lowest and the highest id that can be derived from `parent`.
-pub(crate) fn derived_id_range(parent: Uuid) -> (Uuid, Uuid) {
+pub fn derived_id_range(parent: Uuid) -> (Uuid, Uuid) {
     let padded = |fill| {
         std::array::from_fn(|n| {
             if n < TIMESTAMP_BYTES {
@@ -63,27 +59,4 @@ pub(crate) fn derived_id_range(parent: Uuid) -> (Uuid, Uuid) {
         Uuid::from_bytes(padded(0)),
         Uuid::from_bytes(padded(u8::MAX)),
     )
-}
-
-/// Decides about an append in which `skipped` of the `events` were not inserted. That is fine only
-/// for recovered events, whose changes a handler has now repeated.
-pub(super) async fn accept_repeated(
-    tx: &mut PgConnection,
-    events: &[NewEvent],
-    skipped: u64,
-) -> Result<(), Error> {
-    let ids = column(events, |e| e.id);
-    sqlx::query("SELECT outbox_ensure_sequences_are_free($1, $2, $3, $4)")
-        .bind(&ids)
-        .bind(column(events, |e| &e.aggregate.kind))
-        .bind(column(events, |e| &e.aggregate.key))
-        .bind(column(events, |e| e.sequence))
-        .execute(&mut *tx)
-        .await?;
-    let resolve = "UPDATE recovered_events SET resolved_at = coalesce(resolved_at, now()) WHERE event_id = ANY ($1)";
-    let repeated = sqlx::query(resolve).bind(&ids).execute(tx).await?;
-    if repeated.rows_affected() < skipped {
-        return Err(Error::DuplicateEvent);
-    }
-    Ok(())
 }

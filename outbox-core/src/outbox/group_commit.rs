@@ -12,11 +12,11 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tracing::{Instrument, Span};
 
-use super::progress::Progress;
+use super::progress::RunProgress;
 use super::{Error, Outbox};
 use crate::db::batcher::{BatchError, Batcher};
 use crate::db::{is_refusal, lower_timeouts_sql, may_be_lock_timeout, with_db_timeout};
-use crate::telemetry::health::error_chain;
+use crate::telemetry::error_chain;
 
 /// A group that has not reached its commit after this time rolls back, so that one slow request does
 /// not hold the others up.
@@ -131,7 +131,7 @@ impl SecondTries {
 /// # }
 /// ```
 pub struct GroupCommit<T, R, E> {
-    writer: Arc<Writer<T, R, E>>,
+    runner: Arc<Runner<T, R, E>>,
     /// `None` if each request is a group of its own.
     batcher: Option<Groups<T, R, E>>,
 }
@@ -140,7 +140,7 @@ pub struct GroupCommit<T, R, E> {
 type Groups<T, R, E> = Batcher<(T, Span), Reply<T, R, E>, E>;
 
 /// The application's function, and the outbox that it writes to.
-struct Writer<T, R, E> {
+struct Runner<T, R, E> {
     outbox: Outbox,
     write: Write<T, R, E>,
 }
@@ -172,11 +172,11 @@ where
     /// Spawns the task that gathers the requests for `write`. Dropping the value cancels that task and
     /// its running groups.
     pub fn new(outbox: Outbox, write: Write<T, R, E>) -> Self {
-        let writer = Arc::new(Writer { outbox, write });
-        let shared = Arc::clone(&writer);
+        let runner = Arc::new(Runner { outbox, write });
+        let shared = Arc::clone(&runner);
         let batcher = Batcher::spawn(move |requests| Arc::clone(&shared).write_group(requests));
         Self {
-            writer,
+            runner,
             batcher: Some(batcher),
         }
     }
@@ -198,19 +198,19 @@ where
     /// your function has the time limit of [`with_db_timeout`].
     pub async fn submit(&self, request: T) -> Result<R, E> {
         let Some(batcher) = &self.batcher else {
-            return self.writer.write_alone(request).await;
+            return self.runner.write_alone(request).await;
         };
         match batcher.submit((request, Span::current())).await {
             Ok(Reply::Done(result)) => Ok(result),
-            Ok(Reply::RepeatAlone(request)) => self.writer.write_alone(request).await,
-            Ok(Reply::MetLock(request, error)) => self.writer.second_try(request, error).await,
+            Ok(Reply::RepeatAlone(request)) => self.runner.write_alone(request).await,
+            Ok(Reply::MetLock(request, error)) => self.runner.second_try(request, error).await,
             Err(BatchError::Alone(error)) => Err(error),
             Err(error) => Err(Error::Group(error.into()).into()),
         }
     }
 }
 
-impl<T, R, E: StdError + From<Error> + 'static> Writer<T, R, E> {
+impl<T, R, E: StdError + From<Error> + 'static> Runner<T, R, E> {
     async fn write_group(self: Arc<Self>, group: Vec<(T, Span)>) -> Result<Vec<Reply<T, R, E>>, E> {
         let (mut requests, spans): (Vec<T>, Vec<Span>) = group.into_iter().unzip();
         if let [span] = &spans[..] {
@@ -245,7 +245,7 @@ impl<T, R, E: StdError + From<Error> + 'static> Writer<T, R, E> {
 
     /// Runs the function for one request. The try is brief if the handle allows a second one.
     async fn first_try(&self, request: &T) -> Result<R, Failure<E>> {
-        let progress = Progress::default();
+        let progress = RunProgress::default();
         let brief = self.outbox.second_tries.is_some().then_some(BRIEF_TRY);
         let result = self.run_alone(request, brief, &progress).await;
         result.map_err(|error| {
@@ -266,13 +266,13 @@ impl<T, R, E: StdError + From<Error> + 'static> Writer<T, R, E> {
         let Ok(_permit) = timeout(QUEUE_TIMEOUT, tries.connections.acquire()).await else {
             return Err(error);
         };
-        let progress = Progress::default();
+        let progress = RunProgress::default();
         self.run_alone(&request, Some(tries.lock_timeout), &progress)
             .await
     }
 
     async fn run_group(&self, requests: &[T]) -> Result<Vec<R>, Failure<E>> {
-        let progress = Progress::default();
+        let progress = RunProgress::default();
         let run = AssertUnwindSafe(self.run(requests, &GROUP_LIMITS, &progress));
         let error = tokio::select! {
             biased;
@@ -294,7 +294,7 @@ impl<T, R, E: StdError + From<Error> + 'static> Writer<T, R, E> {
         &self,
         request: &T,
         lock_timeout: Option<Duration>,
-        progress: &Progress,
+        progress: &RunProgress,
     ) -> Result<R, E> {
         let limit = lock_timeout.map(|limit| ("lock_timeout", limit));
         let requests = std::slice::from_ref(request);
@@ -307,7 +307,7 @@ impl<T, R, E: StdError + From<Error> + 'static> Writer<T, R, E> {
         &self,
         requests: &[T],
         limits: &[(&str, Duration)],
-        progress: &Progress,
+        progress: &RunProgress,
     ) -> Result<Vec<R>, E> {
         let outbox = Outbox {
             settings: format!("{}{}", self.outbox.settings, lower_timeouts_sql(limits)).into(),

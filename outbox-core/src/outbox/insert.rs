@@ -181,7 +181,7 @@ pub(super) async fn insert_uncounted(
         .await?;
     let existing = events.len() as u64 - inserted.rows_affected();
     if existing > 0 {
-        derived::accept_repeated(tx, events, existing).await?;
+        accept_repeated(tx, events, existing).await?;
     }
     Ok(())
 }
@@ -203,3 +203,26 @@ const APPEND: &str = "
     )
     INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at)
     SELECT * FROM appended";
+
+/// Decides about an append in which `skipped` of the `events` were not inserted. That is fine only
+/// for recovered events, whose changes a handler has now repeated: see `derived`.
+async fn accept_repeated(
+    tx: &mut PgConnection,
+    events: &[NewEvent],
+    skipped: u64,
+) -> Result<(), Error> {
+    let ids = column(events, |e| e.id);
+    sqlx::query("SELECT outbox_ensure_sequences_are_free($1, $2, $3, $4)")
+        .bind(&ids)
+        .bind(column(events, |e| &e.aggregate.kind))
+        .bind(column(events, |e| &e.aggregate.key))
+        .bind(column(events, |e| e.sequence))
+        .execute(&mut *tx)
+        .await?;
+    let resolve = "UPDATE recovered_events SET resolved_at = coalesce(resolved_at, now()) WHERE event_id = ANY ($1)";
+    let repeated = sqlx::query(resolve).bind(&ids).execute(tx).await?;
+    if repeated.rows_affected() < skipped {
+        return Err(Error::DuplicateEvent);
+    }
+    Ok(())
+}

@@ -31,7 +31,7 @@ pub use self::error::Error;
 use self::group_commit::SecondTries;
 pub(crate) use self::insert::ensure_open;
 pub use self::insert::{append, append_next};
-use self::progress::Progress;
+use self::progress::RunProgress;
 pub use self::transaction::Transaction;
 use crate::db::{WriteRefusal, acquire, on_live_connection, with_db_timeout};
 use crate::event::EventContext;
@@ -91,7 +91,7 @@ pub struct Outbox {
     /// Set in a handle for requests.
     second_tries: Option<Arc<SecondTries>>,
     /// A `GroupCommit` gives each run of its function a handle with a new one.
-    progress: Progress,
+    progress: RunProgress,
     /// Wakes the relay after each commit that has appended an event.
     pub(crate) wakeup: Wakeup,
     /// Wakes the dispatcher of timeouts after each commit that has scheduled a timeout.
@@ -115,7 +115,7 @@ impl Outbox {
             waiters: Arc::new(Semaphore::new(barrier::MAX_WAITERS)),
             settings: Arc::default(),
             second_tries: None,
-            progress: Progress::default(),
+            progress: RunProgress::default(),
             db,
             wakeup: Wakeup::default(),
             wake_dispatcher: Wakeup::default(),

@@ -12,7 +12,7 @@ use crate::db::is_rollback;
 
 /// Shared by a run and the transactions that it begins.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Progress(watch::Sender<State>);
+pub(super) struct RunProgress(watch::Sender<State>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -21,7 +21,7 @@ struct State {
     commits: usize,
 }
 
-impl Progress {
+impl RunProgress {
     pub fn note_begin(&self) {
         self.0.send_modify(|state| state.has_transaction = true);
     }

@@ -5,6 +5,8 @@
 ///
 /// blocked: an earlier event of the aggregate is failed. scheduled: the event, or the first
 /// unpublished one of its aggregate, waits for its next attempt.
+#[doc(hidden)]
+#[macro_export]
 macro_rules! with_states {
     ($rows:literal) => {
         concat!(

@@ -15,7 +15,7 @@ use uuid::Uuid;
 use super::Error;
 use super::barrier::Writer;
 use super::insert::{NewEvent, insert, insert_uncounted, next_sequence};
-use super::progress::Progress;
+use super::progress::RunProgress;
 use crate::crash_point;
 use crate::db::lower_timeouts_sql;
 use crate::event::{AggregateId, DomainEvent, EventContext};
@@ -78,7 +78,7 @@ pub struct Transaction {
     pub(super) inner: PgTransaction<'static>,
     pub(super) writer: Writer,
     pub(super) _permit: OwnedSemaphorePermit,
-    pub(super) progress: Progress,
+    pub(super) progress: RunProgress,
     pub(crate) context: Option<EventContext>,
     /// The appended events. They stay in memory until the commit, so that one statement can insert
     /// them all.

@@ -112,12 +112,12 @@ impl HoleCheck {
 }
 
 /// Returns true if the list of [`deleted_sequences`] is too long to fetch.
-pub(crate) fn has_too_many_deleted(stream: &Stream) -> bool {
+pub fn has_too_many_deleted(stream: &Stream) -> bool {
     stream.cached_info().state.deleted_count.unwrap_or(0) > MAX_DELETED
 }
 
 /// Fetches the sequences that the stream lacks between its first and its last message.
-pub(crate) async fn deleted_sequences(stream: &Stream) -> Result<Vec<u64>, BrokerError> {
+pub async fn deleted_sequences(stream: &Stream) -> Result<Vec<u64>, BrokerError> {
     let response = stream.info_builder().with_deleted(true).fetch().await;
     let state = response.map_err(BrokerError::request)?.info.state;
     Ok(state.deleted.unwrap_or_default())
@@ -129,7 +129,7 @@ pub(crate) async fn deleted_sequences(stream: &Stream) -> Result<Vec<u64>, Broke
 ///
 /// Fetch `deleted` before you call this. If the outbox were read first, an erasure could run between
 /// the two reads, and would look like a loss.
-pub(crate) async fn report_holes(db: &PgPool, stream: &str, deleted: &[u64]) -> sqlx::Result<()> {
+pub async fn report_holes(db: &PgPool, stream: &str, deleted: &[u64]) -> sqlx::Result<()> {
     with_db_timeout(async {
         let mut tx = begin_indexed(db).await?;
         let lost: Option<LostRange> = sqlx::query_as(LOST)

@@ -23,7 +23,6 @@ mod checkpoint;
 pub(crate) mod epoch;
 pub(crate) mod holes;
 pub(crate) mod inbox;
-mod inbox_pass;
 pub(crate) mod lost_change;
 pub(crate) mod outbox;
 pub(crate) mod peers;

@@ -15,7 +15,7 @@ use crate::handler::BoxError;
 use crate::outbox::barrier::Writer;
 use crate::outbox::{Outbox, Transaction};
 use crate::relay::outbox_row::OutboxRow;
-use crate::telemetry::health::error_chain;
+use crate::telemetry::error_chain;
 use crate::util::sync::lock;
 
 /// How many aggregates one query lists.
@@ -281,7 +281,7 @@ async fn repair_aggregate(
 }
 
 /// Records that the rows have the changes of these recovered events again, or of all if `None`.
-pub(crate) async fn resolve_lost_changes(
+pub async fn resolve_lost_changes(
     tx: &mut PgConnection,
     event_ids: Option<&[Uuid]>,
 ) -> sqlx::Result<()> {

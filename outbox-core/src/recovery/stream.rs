@@ -30,7 +30,7 @@ use crate::nats::stream::{OutboxStream, max_age};
 use crate::nats::wire::EVENT_ID;
 use crate::relay::Relay;
 use crate::relay::publish::PUBLISHING;
-use crate::telemetry::health::{Health, error_chain};
+use crate::telemetry::{Health, error_chain};
 
 /// Creates the service's stream and validates its settings. If this process has a relay, the check
 /// also verifies that the stream still holds what was published.
@@ -282,7 +282,7 @@ async fn bump_stream_epoch(db: &PgPool) -> sqlx::Result<Timestamp> {
 }
 
 /// Returns the highest stream sequence among the events that retention has deleted from the outbox.
-pub(crate) async fn retention_watermark(db: &PgPool) -> sqlx::Result<i64> {
+pub async fn retention_watermark(db: &PgPool) -> sqlx::Result<i64> {
     with_db_timeout(
         sqlx::query_scalar("SELECT stream_sequence FROM outbox_retention_watermark").fetch_one(db),
     )
@@ -331,11 +331,7 @@ async fn republish_range(
 
 /// Requeues those of `event_ids` that were marked up to `cutoff`, and returns their number. An
 /// event with a later mark has already been published again, so it is left alone.
-pub(crate) async fn republish(
-    db: &PgPool,
-    event_ids: &[Uuid],
-    cutoff: Timestamp,
-) -> sqlx::Result<u64> {
+pub async fn republish(db: &PgPool, event_ids: &[Uuid], cutoff: Timestamp) -> sqlx::Result<u64> {
     let query = sqlx::query(REPUBLISH).bind(event_ids).bind(cutoff);
     let requeued = with_db_timeout(execute_indexed(db, query)).await?;
     Ok(requeued as u64)
@@ -370,7 +366,7 @@ const RESOLVE_TRUNCATION: &str = "
 /// Opens a `stream_purged` incident if events have left the beginning of the stream before they
 /// expired. They are not requeued, because the administrator may have had a reason for the purge.
 /// An operator who wants them back runs `outboxctl republish`.
-pub(crate) async fn report_purge(db: &PgPool, stream: &Stream) -> sqlx::Result<()> {
+pub async fn report_purge(db: &PgPool, stream: &Stream) -> sqlx::Result<()> {
     let info = stream.cached_info();
     // The query judges the age of a message by its mark, but the mark can be younger: if the relay
     // publishes an event twice within the duplicate window, it marks the first message at the time

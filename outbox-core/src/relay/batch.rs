@@ -27,8 +27,7 @@ use crate::db::{column, with_db_timeout};
 use crate::event::EventContext;
 use crate::nats::stream::{FailureKind, PublishFailure};
 use crate::outbox::Outbox;
-use crate::telemetry::health::error_chain;
-use crate::telemetry::metric;
+use crate::telemetry::{error_chain, metric};
 
 /// The results of finished aggregates are written to the database at this interval, so that one
 /// slow aggregate does not delay the marks of all others in the batch.

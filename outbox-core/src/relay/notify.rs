@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::db::pooler::is_direct;
 use crate::db::with_db_timeout;
-use crate::telemetry::health::error_chain;
+use crate::telemetry::error_chain;
 use crate::util::wakeup::Wakeup;
 
 /// The `LISTEN`/`NOTIFY` channel.

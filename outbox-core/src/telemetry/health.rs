@@ -5,10 +5,10 @@ use std::error::Error;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use sqlx::error::DatabaseError;
 use tokio::sync::watch;
 
 use crate::db::DbErrorClass;
+use crate::util::error::error_chain;
 use crate::util::sync::lock;
 
 /// A shorter failure is not shown, because a retry repairs most failures.
@@ -150,22 +150,4 @@ impl Health {
         failure.reported_at = now;
         change(failure);
     }
-}
-
-/// Formats an error and its sources on one line, without repetitions and without the source line
-/// that sqlx appends.
-pub fn error_chain(error: &dyn Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        let reason = error.to_string();
-        if !text.contains(&reason) {
-            text = format!("{text}: {reason}");
-        }
-        if let Some(db_error) = error.downcast_ref::<Box<dyn DatabaseError>>() {
-            text = text.replace(&reason, db_error.message());
-        }
-        cause = error.source();
-    }
-    text
 }

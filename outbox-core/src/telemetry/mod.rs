@@ -18,7 +18,8 @@ pub(crate) mod health;
 pub mod metric;
 pub(crate) mod trace;
 
-pub use self::health::{Health, error_chain};
+pub use self::health::Health;
 pub use self::trace::{TRACE, TraceLink};
 #[doc(hidden)]
 pub use self::trace::{mark_failed, may_export_spans};
+pub use crate::util::error::error_chain;

@@ -8,10 +8,11 @@ use outbox_core::{
     DomainEvent, Handler, HandlerError, Handlers, Received, Runtime, Subscription, Transaction,
 };
 use serde_json::{Value, json};
+use test_support::sql::run_with;
 use test_support::things::{TestOutbox, context, drain, run};
 use test_support::{Nats, await_rows, python_packages};
 
-use crate::support::Running;
+use crate::support::{Running, deliver};
 
 #[derive(serde::Serialize, serde::Deserialize)]
 struct CustomerCreated {
@@ -53,11 +54,7 @@ const APPEND: &str = r#"SELECT outbox_append('customer', 'käse', 1, 'com.exampl
 async fn with_one_event(nats: &Nats) -> TestOutbox {
     let outbox = TestOutbox::on(nats).await;
     run(&outbox.db, "CREATE TABLE customers (row text)").await;
-    sqlx::query(APPEND)
-        .bind(json!({"tenantid": "acme", "rank": 7}))
-        .execute(&outbox.db)
-        .await
-        .unwrap();
+    run_with(&outbox.db, APPEND, json!({"tenantid": "acme", "rank": 7})).await;
     drain(&outbox.relay()).await;
     outbox
 }
@@ -84,11 +81,7 @@ impl Handler<CustomerCreated> for Welcome {
 async fn the_events_of_a_handler_inherit_extensions_but_no_dataschema() {
     let outbox = TestOutbox::new().await;
     let headers = json!({"tenantid": "acme", "dataschema": "urn:customer"});
-    sqlx::query(APPEND)
-        .bind(headers)
-        .execute(&outbox.db)
-        .await
-        .unwrap();
+    run_with(&outbox.db, APPEND, headers).await;
     drain(&outbox.relay()).await;
     let consumer = Consumer::new(
         outbox_core::Outbox::new(outbox.db.clone()),
@@ -97,11 +90,7 @@ async fn the_events_of_a_handler_inherit_extensions_but_no_dataschema() {
         Default::default(),
     );
 
-    consumer
-        .unwrap()
-        .deliver(&outbox.messages().await)
-        .await
-        .unwrap();
+    deliver(&consumer.unwrap(), &outbox.messages().await).await;
 
     let appended = "SELECT payload #>> '{}', headers ->> 'tenantid', headers ? 'dataschema'
                     FROM outbox_events WHERE aggregate_id = 'welcome'";
@@ -118,11 +107,7 @@ async fn an_extension_reaches_the_handler_or_is_refused_at_append() {
         Handlers::new().on(Store).ignoring(&[]),
         Default::default(),
     );
-    consumer
-        .unwrap()
-        .deliver(&outbox.messages().await)
-        .await
-        .unwrap();
+    deliver(&consumer.unwrap(), &outbox.messages().await).await;
     await_rows(&outbox.db, "TABLE customers", &["/things|acme|käse|Ada"]).await;
 
     for (name, value) in [

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use outbox_core::admin::{self, Operator};
 use outbox_core::{
     DomainEvent, Handler, HandlerError, Handlers, Received, Start, Transaction, append_next,
 };
+use outboxctl::admin::{self, Operator};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use sqlx::PgPool;

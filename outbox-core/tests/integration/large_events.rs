@@ -7,6 +7,7 @@ use outbox_core::internal::WalReader;
 use outbox_core::{Error, Outbox, timeouts};
 use serde_json::{Value, json};
 use sqlx::PgPool;
+use test_support::sql::run;
 use test_support::things::{TestOutbox, ThingHappened, WAIT_TIMEOUT, context, drain, replication};
 use test_support::{await_rows, eventually};
 use tokio::time::timeout;
@@ -129,7 +130,7 @@ async fn a_claim_that_times_out_makes_the_next_one_smaller() {
         END $$;
         CREATE TRIGGER time_out AFTER UPDATE ON outbox_deliveries REFERENCING NEW TABLE AS changed
         FOR EACH STATEMENT EXECUTE FUNCTION time_out()";
-    sqlx::raw_sql(too_slow).execute(&outbox.db).await.unwrap();
+    run(&outbox.db, too_slow).await;
     let relay = outbox.relay();
     relay.run_once().await.unwrap_err();
 

@@ -5,16 +5,14 @@ use outbox_core::Handlers;
 use outbox_core::config::{RelayConfig, RetentionConfig};
 use outbox_core::internal::{Gauges, Retention};
 use outbox_core::testing::TestInbox;
+use sqlx::PgPool;
 use sqlx::postgres::PgPoolOptions;
-use sqlx::{PgConnection, PgPool, raw_sql};
+use test_support::await_row;
 use test_support::rows::{insert_events, insert_processed, insert_published};
+use test_support::sql::{query_value, run};
 use test_support::things::{TestOutbox, TestRelay, ThingHappened, WAIT_TIMEOUT, drain};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
-
-async fn count(db: &mut PgConnection, sql: &'static str) -> i64 {
-    sqlx::query_scalar(sql).fetch_one(db).await.unwrap()
-}
 
 fn retention(db: &PgPool) -> Retention {
     Retention::new(db.clone(), &RetentionConfig::default())
@@ -26,15 +24,13 @@ async fn gauges_of_a_large_backlog_are_fast_however_many_events_failed() {
     let outbox = TestOutbox::new().await;
     let mut db = outbox.db.acquire().await.unwrap().detach();
     // As in an outage that has just begun: the planner knows nothing of the backlog.
-    raw_sql("ALTER TABLE outbox_deliveries SET (autovacuum_enabled = off)")
-        .execute(&mut db)
-        .await
-        .unwrap();
+    run(
+        &mut db,
+        "ALTER TABLE outbox_deliveries SET (autovacuum_enabled = off)",
+    )
+    .await;
     insert_published(&mut db, 1_000, "1 hour").await;
-    raw_sql("ANALYZE outbox_deliveries")
-        .execute(&mut db)
-        .await
-        .unwrap();
+    run(&mut db, "ANALYZE outbox_deliveries").await;
     insert_events(
         &mut db,
         100_000,
@@ -113,10 +109,7 @@ async fn writers_do_not_wait_while_many_events_are_removed() {
     let mut db = outbox.db.acquire().await.unwrap().detach();
     insert_published(&mut db, 20_000, "15 days").await;
     insert_events(&mut db, 100, "1 minute", "next_attempt_at", "now()").await;
-    raw_sql("ANALYZE outbox_deliveries")
-        .execute(&mut db)
-        .await
-        .unwrap();
+    run(&mut db, "ANALYZE outbox_deliveries").await;
     assert_gauges_skip_retained_events(&outbox.db).await;
 
     // Retention stops at the end of its statement, with all its locks.
@@ -124,22 +117,16 @@ async fn writers_do_not_wait_while_many_events_are_removed() {
         CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NULL; END';
         CREATE TRIGGER pause AFTER DELETE ON outbox_events EXECUTE FUNCTION pause();
         SELECT pg_advisory_lock(1)";
-    raw_sql(pause).execute(&mut db).await.unwrap();
+    run(&mut db, pause).await;
     let cleaner = retention(&outbox.db);
     let clean = async { while cleaner.run_once().await.unwrap() > 0 {} };
     let write = async {
         let paused = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'advisory'";
-        test_support::eventually(WAIT_TIMEOUT, "retention pauses", async || {
-            sqlx::query(paused).fetch_one(&outbox.db).await
-        })
-        .await;
+        await_row(&outbox.db, paused).await;
         tokio::time::timeout(WAIT_TIMEOUT, outbox.append(Uuid::now_v7(), 1))
             .await
             .expect("no lock of retention blocks an append");
-        raw_sql("SELECT pg_advisory_unlock(1)")
-            .execute(&mut db)
-            .await
-            .unwrap();
+        run(&mut db, "SELECT pg_advisory_unlock(1)").await;
     };
     tokio::join!(clean, write);
     assert_eq!(outbox.count("true").await, 101);
@@ -186,7 +173,7 @@ async fn the_inbox_does_not_use_a_plan_for_an_empty_table() {
                       ALTER TABLE inbox_sequences SET (autovacuum_enabled = off);
                       ALTER TABLE parked_events SET (autovacuum_enabled = off);
                       ANALYZE";
-    raw_sql(quiet_time).execute(&db).await.unwrap();
+    run(&db, quiet_time).await;
     // PostgreSQL caches a plan after five executions.
     for _ in 0..10 {
         deliver().await;
@@ -199,7 +186,7 @@ async fn the_inbox_does_not_use_a_plan_for_an_empty_table() {
                                    event_type, subject, headers, payload, reason)
         SELECT 'other', gen_random_uuid(), '/things', 'thing', key, 3, 'ThingHappened', '', '{}', '', 'gap'
         FROM generate_series(1, 20000) AS key";
-    raw_sql(burst).execute(&db).await.unwrap();
+    run(&db, burst).await;
     let before = rows_read(&db).await;
     deliver().await;
     let read = rows_read(&db).await - before;
@@ -218,16 +205,14 @@ async fn assert_claim_reads_few_rows(analysed_at: Option<i64>) {
 
     let mut connection = outbox.db.acquire().await.unwrap();
     let unanalysed = "ALTER TABLE outbox_deliveries SET (autovacuum_enabled = off)";
-    sqlx::query(unanalysed)
-        .execute(&mut *connection)
-        .await
-        .unwrap();
+    run(&mut *connection, unanalysed).await;
     if let Some(events) = analysed_at {
         insert_published(&mut connection, events, "1 hour").await;
-        raw_sql("VACUUM ANALYZE outbox_deliveries, outbox_events")
-            .execute(&mut *connection)
-            .await
-            .unwrap();
+        run(
+            &mut *connection,
+            "VACUUM ANALYZE outbox_deliveries, outbox_events",
+        )
+        .await;
         // PostgreSQL caches a plan after five executions.
         for _ in 0..6 {
             relay.run_once().await.unwrap();
@@ -235,10 +220,7 @@ async fn assert_claim_reads_few_rows(analysed_at: Option<i64>) {
     }
     insert_events(&mut connection, 50_000, "0 s", "next_attempt_at", "now()").await;
     // Or the reads of that insert could be reported during the claim.
-    raw_sql("SELECT pg_stat_force_next_flush()")
-        .execute(&mut *connection)
-        .await
-        .unwrap();
+    run(&mut *connection, "SELECT pg_stat_force_next_flush()").await;
     let before = rows_read(&db).await;
     assert_eq!(relay.run_once().await.unwrap().published, 100);
     let read = rows_read(&db).await - before;
@@ -269,11 +251,8 @@ async fn assert_gauges_skip_retained_events(db: &PgPool) {
 async fn rows_read(pool: &PgPool) -> i64 {
     let mut db = pool.acquire().await.unwrap();
     // Statistics are flushed lazily.
-    sqlx::query("SELECT pg_stat_force_next_flush()")
-        .execute(&mut *db)
-        .await
-        .unwrap();
+    run(&mut *db, "SELECT pg_stat_force_next_flush()").await;
     let read =
         "SELECT sum(seq_tup_read + coalesce(idx_tup_fetch, 0))::bigint FROM pg_stat_user_tables";
-    count(&mut db, read).await
+    query_value(&mut *db, read).await
 }

@@ -10,8 +10,9 @@ use outbox_core::{
 use serde_json::json;
 use sqlx::ConnectOptions;
 use sqlx::postgres::PgPoolOptions;
+use test_support::sql::{query_value, query_values, run_with};
 use test_support::things::{TestOutbox, ThingHappened, WAIT_TIMEOUT, context, drain, run};
-use test_support::{Proxy, await_rows, eventually};
+use test_support::{Proxy, assert_contains, await_rows, eventually};
 use uuid::Uuid;
 
 #[tokio::test]
@@ -41,17 +42,10 @@ async fn a_computed_float_arrives_as_the_same_number() {
 async fn an_event_is_sent_if_its_transaction_commits_and_not_otherwise() {
     let outbox = TestOutbox::new().await;
     let [committed, rolled_back] = [(); 2].map(|()| Uuid::now_v7());
-    sqlx::query("CREATE TABLE things (id uuid PRIMARY KEY)")
-        .execute(&outbox.db)
-        .await
-        .unwrap();
+    run(&outbox.db, "CREATE TABLE things (id uuid PRIMARY KEY)").await;
     for id in [committed, rolled_back] {
         let mut tx = outbox.db.begin().await.unwrap();
-        sqlx::query("INSERT INTO things VALUES ($1)")
-            .bind(id)
-            .execute(&mut *tx)
-            .await
-            .unwrap();
+        run_with(&mut *tx, "INSERT INTO things VALUES ($1)", id).await;
         append(&mut tx, id, 1, &ThingHappened(json!({})), &context())
             .await
             .unwrap();
@@ -64,10 +58,7 @@ async fn an_event_is_sent_if_its_transaction_commits_and_not_otherwise() {
 
     drain(&outbox.relay()).await;
 
-    let things: Vec<Uuid> = sqlx::query_scalar("SELECT id FROM things")
-        .fetch_all(&outbox.db)
-        .await
-        .unwrap();
+    let things: Vec<Uuid> = query_values(&outbox.db, "SELECT id FROM things").await;
     let published: Vec<Uuid> = outbox
         .published()
         .await
@@ -102,10 +93,7 @@ async fn a_change_and_its_event_can_be_one_statement_in_any_language() {
         WITH thing AS (INSERT INTO things VALUES ($1) RETURNING id)
         SELECT outbox_append('thing', id, 1, 'ThingHappened', '{"a": 1}', '{"correlationid": "psql"}') FROM thing"#;
     let outbox = TestOutbox::new().await;
-    sqlx::query("CREATE TABLE things (id uuid PRIMARY KEY)")
-        .execute(&outbox.db)
-        .await
-        .unwrap();
+    run(&outbox.db, "CREATE TABLE things (id uuid PRIMARY KEY)").await;
     let id = Uuid::now_v7();
     let event_id: Uuid = sqlx::query_scalar(CHANGE)
         .bind(id)
@@ -192,10 +180,7 @@ async fn two_events_of_one_aggregate_cannot_share_a_sequence() {
     let mut tx = outbox.db.begin().await.unwrap();
     let again = append(&mut tx, id, 1, &ThingHappened(json!({})), &context()).await;
     let error = format!("{:?}", again.unwrap_err());
-    assert!(
-        error.contains("outbox_events_one_event_per_version"),
-        "{error}"
-    );
+    assert_contains(&error, &["outbox_events_one_event_per_version"]);
 }
 
 #[tokio::test]
@@ -250,10 +235,11 @@ async fn keys_are_text_and_the_library_can_assign_their_sequences() {
         tx.commit().await.unwrap();
     }))
     .await;
-    sqlx::query("SELECT outbox_append('thing', 42, NULL, 'ThingHappened', '{}')")
-        .execute(&outbox.db)
-        .await
-        .unwrap();
+    run(
+        &outbox.db,
+        "SELECT outbox_append('thing', 42, NULL, 'ThingHappened', '{}')",
+    )
+    .await;
 
     drain(&outbox.relay()).await;
     let published = outbox.published().await;
@@ -324,10 +310,7 @@ async fn begin_does_not_fail_on_a_closed_connection_that_is_on_its_way_back_to_t
         .connect_lazy(&url)
         .unwrap();
     let mut connection = db.acquire().await.unwrap();
-    let pid: i32 = sqlx::query_scalar("SELECT pg_backend_pid()")
-        .fetch_one(&mut *connection)
-        .await
-        .unwrap();
+    let pid: i32 = query_value(&mut *connection, "SELECT pg_backend_pid()").await;
     let last_request = async || -> String {
         sqlx::query_scalar("SELECT state_change::text FROM pg_stat_activity WHERE pid = $1")
             .bind(pid)
@@ -344,11 +327,7 @@ async fn begin_does_not_fail_on_a_closed_connection_that_is_on_its_way_back_to_t
     })
     .await;
     proxy.delay(Duration::ZERO);
-    sqlx::query("SELECT pg_terminate_backend($1, 5000)")
-        .bind(pid)
-        .execute(&outbox.db)
-        .await
-        .unwrap();
+    run_with(&outbox.db, "SELECT pg_terminate_backend($1, 5000)", pid).await;
 
     let mut tx = Outbox::new(db).begin(&context()).await.unwrap();
     tx.append("a", 1, &ThingHappened(json!({}))).unwrap();
@@ -397,11 +376,7 @@ async fn a_dry_run_fails_where_the_commit_would_and_stores_nothing() {
     let outbox = Outbox::new(fixture.db.clone());
     let dry_run = async |parent: i32, sequence| {
         let mut tx = outbox.begin_new(&context()).await.unwrap();
-        sqlx::query("INSERT INTO things VALUES (1, $1)")
-            .bind(parent)
-            .execute(&mut *tx)
-            .await
-            .unwrap();
+        run_with(&mut *tx, "INSERT INTO things VALUES (1, $1)", parent).await;
         tx.append(1, sequence, &ThingHappened(json!({}))).unwrap();
         tx.dry_run().await
     };

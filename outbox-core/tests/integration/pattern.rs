@@ -1,7 +1,8 @@
 //! The SQL of `examples/pattern.rs`, on an outbox that has a history. The test takes the statements
 //! from the file's text, so that the example needs no code for its test.
 
-use sqlx::{AssertSqlSafe, PgPool, Row};
+use sqlx::{PgPool, Row};
+use test_support::sql::{query_values, run_with};
 use test_support::things::run;
 
 /// Returns the example's string literal that contains `text`.
@@ -23,19 +24,12 @@ async fn a_poll_returns_events_in_the_order_of_writing_and_reads_no_history() {
     run(&db, history).await;
     let written: Vec<String> = (1..=20).map(|number| format!("event {number}")).collect();
     for payload in &written {
-        sqlx::query(statement_with("INSERT INTO outbox"))
-            .bind(payload)
-            .execute(&db)
-            .await
-            .unwrap();
+        run_with(&db, statement_with("INSERT INTO outbox"), payload).await;
     }
     let poll = statement_with("FROM outbox WHERE NOT published");
 
     let rows = sqlx::query(poll).fetch_all(&db).await.unwrap();
-    let plan: Vec<String> = sqlx::query_scalar(AssertSqlSafe(format!("EXPLAIN {poll}")))
-        .fetch_all(&db)
-        .await
-        .unwrap();
+    let plan: Vec<String> = query_values(&db, &format!("EXPLAIN {poll}")).await;
 
     let polled: Vec<String> = rows.iter().map(|row| row.get("payload")).collect();
     assert_eq!(polled, written);

@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use outbox_core::db::DbErrorClass;
-use outbox_core::{BoxError, Envelope, Repairer, Runtime, RuntimeConfig, Transaction, admin};
+use outbox_core::{BoxError, Envelope, Repairer, Runtime, RuntimeConfig, Transaction};
+use outboxctl::admin;
 use serde_json::json;
 use sqlx::{ConnectOptions, PgPool};
+use test_support::sql::query_value;
 use test_support::things::{
     TestOutbox, ThingHappened, WAIT_TIMEOUT, context, drain, replication, run,
 };
@@ -79,18 +81,8 @@ async fn the_runtime_runs_retention_and_reconciliation() {
         DbErrorClass::of(&tx.commit().await.unwrap_err()),
         Some(DbErrorClass::WriteBarrier)
     );
-    eventually(
-        WAIT_TIMEOUT,
-        "only the recovered event is left",
-        async || match (
-            fixture.count("true").await,
-            fixture.count("stream_sequence = 1").await,
-        ) {
-            (1, 1) => Ok(()),
-            counts => Err(counts),
-        },
-    )
-    .await;
+    let counts = "SELECT count(*), count(*) FILTER (WHERE stream_sequence = 1) AS recovered FROM outbox_deliveries";
+    await_rows(&fixture.db, counts, &["1,1"]).await;
     running.stop().await;
 }
 
@@ -109,10 +101,7 @@ async fn an_unusable_database_is_refused_with_a_reason() {
         CREATE FUNCTION old.current_setting(name text) RETURNS text LANGUAGE sql RETURN
             CASE name WHEN 'server_version_num' THEN '140012' WHEN 'server_version' THEN '14.12'
                       ELSE pg_catalog.current_setting(name) END";
-    sqlx::raw_sql(old_version)
-        .execute(&fixture.db)
-        .await
-        .unwrap();
+    run(&fixture.db, old_version).await;
     let old = PgPool::connect_lazy_with(
         replication(&fixture.db).options([("search_path", "public,old,pg_catalog")]),
     );
@@ -165,10 +154,7 @@ async fn migrate_makes_a_database_work_again_after_a_cleaner_has_truncated_it() 
     let fixture = TestOutbox::new().await;
     let tables = "SELECT string_agg(tablename, ', ') FROM pg_tables
                   WHERE schemaname = current_schema() AND tablename <> '_outbox_migrations'";
-    let tables: String = sqlx::query_scalar(tables)
-        .fetch_one(&fixture.db)
-        .await
-        .unwrap();
+    let tables: String = query_value(&fixture.db, tables).await;
     run(&fixture.db, &format!("TRUNCATE {tables}")).await;
 
     outbox_core::migrate(&fixture.db).await.unwrap();

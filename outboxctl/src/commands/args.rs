@@ -1,11 +1,11 @@
 //! Arguments that several commands share.
 
-use outbox_core::admin::{self, DryRun, Operator, OperatorError, Selection, TimeBound};
 use service_kit::config::duration;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use uuid::Uuid;
 
+use crate::admin::{self, DryRun, Operator, OperatorError, Selection, TimeBound};
 use crate::format::shell_word;
 
 #[derive(clap::Args)]

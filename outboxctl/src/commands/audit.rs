@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use outbox_core::Broker;
-use outbox_core::admin::{self, Operator, OperatorError};
 use service_kit::config::{RetentionArgs, duration};
 
+use crate::admin::{self, Finding, Operator, OperatorError};
 use crate::format::counted;
 use crate::output::{Output, Row};
 
@@ -62,9 +62,14 @@ impl AuditArgs {
             .iter()
             .for_each(|(name, count)| output.line(format!("{name}: {count}")));
         audit.notes.iter().for_each(|note| output.warning(note));
+        let at_least = |findings: &[Finding]| {
+            let is_cut = findings.iter().any(|it| audit.has_more_like(it));
+            if is_cut { "at least " } else { "" }
+        };
         for findings in audit.findings.chunk_by(|a, b| a.kind == b.kind) {
             output.line("");
-            output.heading(format!("{}: {}", findings[0].kind, findings.len()));
+            let count = at_least(findings).to_owned() + &findings.len().to_string();
+            output.heading(format!("{}: {count}", findings[0].kind));
             output.table(
                 &["id", "service"],
                 findings.iter().take(MAX_ROWS).map(|finding| {
@@ -72,7 +77,7 @@ impl AuditArgs {
                 }),
             );
             if findings.len() > MAX_ROWS {
-                output.line("Add --json to see the remaining findings.");
+                output.line("Add --json to see more findings.");
             }
         }
         for cause in &audit.likely_causes {
@@ -81,7 +86,8 @@ impl AuditArgs {
         }
         let has_compared = audit.checked.values().any(|count| *count > 0);
         if !audit.findings.is_empty() {
-            output.problem(counted(audit.findings.len() as i64, "finding"));
+            let count = counted(audit.findings.len() as i64, "finding");
+            output.problem(format!("{}{count}", at_least(&audit.findings)));
         } else if !has_compared && !audit.missing_producers.is_empty() {
             output.problem(format!(
                 "Nothing was compared. Set PEER_DATABASE_URL or a variable DATABASE_URL_* to the database that publishes {}.",

@@ -1,9 +1,9 @@
 //! `outboxctl erase`.
 
-use outbox_core::admin::{self, Operator, OperatorError};
 use outbox_core::{AggregateId, Broker};
 
 use super::args::Confirm;
+use crate::admin::{self, Operator, OperatorError};
 use crate::format::shell_word;
 use crate::output::Output;
 

@@ -1,8 +1,7 @@
 //! `outboxctl ignore`.
 
-use outbox_core::admin::{self, Operator, OperatorError};
-
 use super::args::Confirm;
+use crate::admin::{self, Operator, OperatorError};
 use crate::format::events;
 use crate::output::Output;
 

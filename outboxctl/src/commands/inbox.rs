@@ -2,16 +2,16 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use outbox_core::Envelope;
-use outbox_core::admin::{
-    self, DryRun, InboxEvent, InboxFilter, InboxMessage, InboxTable, Operator, OperatorError,
-    Resolution, Selection,
-};
 use serde_json::json;
 use uuid::Uuid;
 
 use super::args::{Confirm, Limit, Selector, other_kind_of_id, parse_id};
 use super::progress::Progress;
-use crate::advice::{cost_of_discard, earlier_event, missing_handlers, reason};
+use crate::admin::{
+    self, DryRun, InboxEvent, InboxFilter, InboxMessage, InboxTable, Operator, OperatorError,
+    Resolution, Selection,
+};
+use crate::advice::{earlier_event, missing_handlers, reason, warnings};
 use crate::format::{age, counted};
 use crate::output::{Output, Row, optional};
 
@@ -164,6 +164,7 @@ async fn resolve(
     args: ResolveArgs,
 ) -> Result<Output, OperatorError> {
     let filter = args.filter.resolve(operator, None).await?;
+    admin::ensure_aggregate(operator, filter.selection.aggregate.as_deref()).await?;
     let mut progress = Progress::new("worked through");
     let result = admin::resolve(
         operator,
@@ -197,13 +198,11 @@ async fn resolve(
             ));
         }
     });
-    if resolution == Resolution::Discard {
-        for cost in cost_of_discard(operator, &result.resolved).await? {
-            output.warning(cost);
-        }
-        if args.confirm.dry_run() == DryRun::Yes {
-            output.warning("Nothing undoes a discard, not even a replay.");
-        }
+    for warning in warnings(operator, resolution, &result.resolved).await? {
+        output.warning(warning);
+    }
+    if resolution == Resolution::Discard && args.confirm.dry_run() == DryRun::Yes {
+        output.warning("Nothing undoes a discard, not even a replay.");
     }
     output.excerpt(&result.refused, |output, refused| {
         for (event, reason) in refused {
@@ -236,9 +235,7 @@ async fn resolve(
     for id in &result.unknown {
         output.problem(format!("no {} has the id {id}", noun(inbox_table)));
     }
-    let has_match = !(result.resolved.is_empty() && result.refused.is_empty());
-    let unmatched = filter.selection.aggregate.as_deref().filter(|_| !has_match);
-    output.hint(other_kind_of_id(Some(&result.unknown), unmatched));
+    output.hint(other_kind_of_id(Some(&result.unknown), None));
     Ok(output)
 }
 

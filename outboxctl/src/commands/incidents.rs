@@ -1,9 +1,9 @@
 //! `outboxctl incidents`.
 
-use outbox_core::admin::{self, Operator, OperatorError};
 use strum::VariantNames;
 
 use super::args::Confirm;
+use crate::admin::{self, Operator, OperatorError};
 use crate::format::{age, counted};
 use crate::output::{Output, Row};
 

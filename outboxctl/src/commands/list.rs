@@ -1,9 +1,9 @@
 //! `outboxctl list`.
 
-use outbox_core::admin::{self, Operator, OperatorError, Selection};
 use strum::VariantNames;
 
 use super::args::{Limit, Selector, other_kind_of_id};
+use crate::admin::{self, Operator, OperatorError, Selection};
 use crate::format::{age, counted};
 use crate::output::{Output, Row};
 

@@ -1,8 +1,8 @@
 //! The output of `outboxctl audit --losses`.
 
-use outbox_core::admin::{Loss, LossAudit, SubscriptionAudit};
 use serde::Serialize;
 
+use crate::admin::{Loss, LossAudit, SubscriptionAudit};
 use crate::format::events;
 use crate::output::{Output, Row};
 

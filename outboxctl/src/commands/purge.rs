@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use outbox_core::admin::{self, DryRun, Operator, OperatorError};
 use serde_json::json;
 use service_kit::config::duration;
 
 use super::args::Confirm;
 use super::progress::{Progress, cancel_on_signal};
+use crate::admin::{self, DryRun, Operator, OperatorError};
 use crate::format::events;
 use crate::output::Output;
 

@@ -1,12 +1,12 @@
 //! `outboxctl replay`.
 
 use outbox_core::Broker;
-use outbox_core::admin::{self, DryRun, Operator, OperatorError};
 use serde_json::json;
 use uuid::Uuid;
 
 use super::args::{Confirm, Selector, other_kind_of_id, parse_id};
 use super::progress::{Progress, cancel_on_signal};
+use crate::admin::{self, DryRun, Operator, OperatorError};
 use crate::format::events;
 use crate::output::Output;
 
@@ -29,6 +29,7 @@ pub struct ReplayArgs {
 impl ReplayArgs {
     pub async fn run(self, operator: &Operator, broker: &Broker) -> Result<Output, OperatorError> {
         let selection = self.selector.resolve(operator).await?;
+        admin::ensure_aggregate(operator, selection.aggregate.as_deref()).await?;
         let refused = admin::not_published(operator, &selection).await?;
         let unknown = admin::not_in_outbox(operator, &selection).await?;
         let mut output;

@@ -1,9 +1,9 @@
 //! `outboxctl republish`.
 
 use outbox_core::Broker;
-use outbox_core::admin::{self, Operator, OperatorError};
 
 use super::args::Confirm;
+use crate::admin::{self, Operator, OperatorError};
 use crate::format::events;
 use crate::output::Output;
 

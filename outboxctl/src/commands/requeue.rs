@@ -1,8 +1,7 @@
 //! `outboxctl requeue`.
 
-use outbox_core::admin::{self, Operator, OperatorError};
-
 use super::args::{Confirm, Selector, other_kind_of_id};
+use crate::admin::{self, Operator, OperatorError};
 use crate::format::events;
 use crate::output::Output;
 
@@ -24,14 +23,11 @@ pub struct RequeueArgs {
 
 impl RequeueArgs {
     pub async fn run(self, operator: &Operator) -> Result<Output, OperatorError> {
-        let result = admin::requeue(
-            operator,
-            &self.selector.resolve(operator).await?,
-            self.error.as_deref(),
-            self.confirm.dry_run(),
-        )
-        .await?;
-        let mut output = Output::change("requeue", self.confirm.dry_run(), &result);
+        let selection = self.selector.resolve(operator).await?;
+        admin::ensure_aggregate(operator, selection.aggregate.as_deref()).await?;
+        let dry_run = self.confirm.dry_run();
+        let result = admin::requeue(operator, &selection, self.error.as_deref(), dry_run).await?;
+        let mut output = Output::change("requeue", dry_run, &result);
         output.summary("requeue", "requeued", events(result.impact.total.events));
         output.summary("unblock", "unblocked", events(result.successors as i64));
         output.impact(&result.impact);

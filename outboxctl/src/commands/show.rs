@@ -1,8 +1,8 @@
 //! `outboxctl show`.
 
 use outbox_core::Broker;
-use outbox_core::admin::{self, Operator, OperatorError};
 
+use crate::admin::{self, Operator, OperatorError};
 use crate::format::shell_word;
 use crate::output::Output;
 use crate::timeline::{Component, Remedy, Timeline, Wait, event_fields};

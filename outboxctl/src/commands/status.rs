@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use outbox_core::Broker;
-use outbox_core::admin::{self, Operator, OperatorError};
 
+use crate::admin::{self, Operator, OperatorError};
 use crate::format::{age, duration, events, rate, size};
 use crate::output::{Output, Row};
+use crate::problems::causes;
 use crate::status::ServiceStatus;
 
 /// Longer than the client's own timeouts, whose errors are more specific.
@@ -26,6 +27,9 @@ pub async fn run(operator: &Operator, broker: &Broker) -> Result<Output, Operato
         };
         output.warning(format!("a transaction has blocked vacuum for {length}"));
         output.fields(transaction);
+    }
+    for cause in causes(&status.database) {
+        output.warning(cause);
     }
     if status.problems.is_empty() {
         match status

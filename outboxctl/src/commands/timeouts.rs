@@ -1,9 +1,9 @@
 //! `outboxctl timeouts`.
 
-use outbox_core::admin::{self, Operator, OperatorError, ScheduledTimeout, TimeoutFilter};
 use uuid::Uuid;
 
 use super::args::{Confirm, Limit, other_kind_of_id, parse_id, stored_aggregate};
+use crate::admin::{self, Operator, OperatorError, ScheduledTimeout, TimeoutFilter};
 use crate::format::{counted, time};
 use crate::output::{Output, Row, optional};
 
@@ -86,6 +86,7 @@ async fn cancel(
     filter: &TimeoutFilter,
     confirm: &Confirm,
 ) -> Result<Output, OperatorError> {
+    admin::ensure_aggregate(operator, filter.aggregate.as_deref()).await?;
     let result = admin::cancel_timeouts(operator, filter, confirm.dry_run()).await?;
     let mut output = Output::change("timeouts cancel", confirm.dry_run(), &result);
     let count = counted(result.cancelled.len() as i64, "timeout");

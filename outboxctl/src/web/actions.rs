@@ -4,7 +4,6 @@ use axum::extract::{Path, Query, State};
 use axum::response::Response;
 use futures::future::join_all;
 use maud::{Html, html};
-use outbox_core::admin::{self, OperatorError, RecordedAction};
 use serde::Deserialize;
 use serde_json::Value;
 use uuid::Uuid;
@@ -13,6 +12,7 @@ use super::components::{
     MAX_BYTES, aggregate_link, alerts, escape, event_link, id_link, table, text, verbatim,
 };
 use super::{LiveRequest, Ui, ask};
+use crate::admin::{self, OperatorError, RecordedAction};
 use crate::format::{time, url};
 
 const PAGE_SIZE: usize = 50;

@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use maud::{Html, html};
-use outbox_core::admin::OperatorError;
 use tokio::time::sleep;
 
 use super::Ui;
 use super::live::IDLE_FACTOR;
+use crate::admin::OperatorError;
 use crate::format::counted;
 use crate::status::ServiceStatus;
 

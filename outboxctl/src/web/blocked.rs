@@ -1,13 +1,13 @@
 //! Blocked aggregates, incidents and leases.
 
 use maud::{Html, html};
-use outbox_core::admin::Status;
 
 use super::Ui;
 use super::change::repair_button;
 use super::components::{aggregate_link, ago, error, escape, event_link, table, text};
 use super::filter::Filter;
 use super::repair::Repair;
+use crate::admin::Status;
 use crate::format::duration;
 
 pub(super) fn blocked_aggregates(ui: &Ui, status: &Status) -> Html {

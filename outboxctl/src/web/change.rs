@@ -14,7 +14,6 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use maud::{Html, html};
-use outbox_core::admin::{Operator, OperatorError};
 use outbox_core::db::with_timeout;
 use outbox_core::telemetry::error_chain;
 use serde::Deserialize;
@@ -23,9 +22,10 @@ use uuid::Uuid;
 
 use super::components::escape;
 use super::filter::Filter;
-use super::jobs::{Job, Progress};
+use super::jobs::{Job, JobState};
 use super::repair::{Preview, Repair};
 use super::{LiveRequest, Ui, actions, layout};
+use crate::admin::{Operator, OperatorError};
 
 /// A preview reads every selected message, so it may take longer than a page.
 const PREVIEW_TIMEOUT: Duration = Duration::from_secs(30);
@@ -206,7 +206,7 @@ async fn progress(ui: Ui, id: Uuid) -> Result<Html, OperatorError> {
         });
     };
     let preview = &job.preview;
-    let Progress {
+    let JobState {
         has_started,
         done,
         result,
@@ -226,8 +226,10 @@ async fn progress(ui: Ui, id: Uuid) -> Result<Html, OperatorError> {
                 h1 {
                     @if report.count == 0 { "Nothing was changed" }
                     @else if report.count < preview.count { "Partly done" }
+                    @else if preview.must_wait() { "Retried, but a handler is paused" }
                     @else { "Done" }
                 }
+                @if preview.must_wait() { @for warning in &preview.warnings { p.error { (escape(warning)) } } }
                 p { (preview.repair.past_tense()) " " (report.count) " of " (preview.repair.counted(preview.count)) " in " (escape(&preview.filter.service)) "." }
                 (report.summary)
             }

@@ -1,12 +1,12 @@
 //! Shared HTML components.
 
 use maud::{Html, html};
-use outbox_core::admin::{InboxEvent, InboxTable, OperatorError};
 use outbox_core::telemetry::error_chain;
 use time::OffsetDateTime;
 use time::macros::format_description;
 use uuid::Uuid;
 
+use crate::admin::{InboxEvent, InboxTable, OperatorError};
 use crate::format::{self, age, time, url};
 
 pub(super) const MAX_BYTES: usize = 20_000;

@@ -4,7 +4,6 @@ use axum::extract::{Query, State};
 use axum::response::Response;
 use futures::future::join_all;
 use maud::{Html, html};
-use outbox_core::admin::{self, EventRow, Operator, OperatorError};
 use strum::VariantNames;
 
 use super::change::repair_button;
@@ -12,6 +11,7 @@ use super::components::{aggregate_link, ago, alerts, error, event_link, state, t
 use super::filter::{Filter, choice};
 use super::repair::Repair;
 use super::{LiveRequest, Ui, ask};
+use crate::admin::{self, EventRow, Operator, OperatorError};
 
 const LIMIT: i64 = 100;
 
@@ -27,10 +27,7 @@ pub(super) async fn page(
 
 async fn render(ui: Ui, filter: Filter) -> Result<Html, OperatorError> {
     let (reachable, mut errors) = ui.reachable().await;
-    let chosen: Vec<_> = reachable
-        .iter()
-        .filter(|(_, service)| filter.includes(service))
-        .collect();
+    let chosen = filter.choose(&reachable, &mut errors);
     let queries = chosen
         .iter()
         .map(|(operator, _)| ask(operator, load(operator, &filter)));

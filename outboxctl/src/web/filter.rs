@@ -1,12 +1,14 @@
 //! The query parameters that select events, for lists and repairs alike.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use maud::{Html, html};
-use outbox_core::admin::{self, InboxFilter, Operator, OperatorError, Selection, State, TimeBound};
 use serde::{Deserialize, Serialize};
 use service_kit::config::duration;
+use uuid::Uuid;
 
+use crate::admin::{self, InboxFilter, Operator, OperatorError, Selection, State, TimeBound};
 use crate::format::{fields, url};
 
 /// An empty field matches everything.
@@ -41,10 +43,6 @@ impl Filter {
         url(path, &Vec::from_iter(query.chain(more.iter().copied())))
     }
 
-    pub fn includes(&self, service: &str) -> bool {
-        self.service.is_empty() || self.service == service
-    }
-
     /// The conditions in words, such as `type OrderCreated, not older than 2h`.
     pub fn describe(&self) -> String {
         let conditions = [
@@ -67,22 +65,54 @@ impl Filter {
         }
     }
 
-    pub async fn resolve(&self, operator: &Operator) -> Result<InboxFilter, OperatorError> {
-        let given = |text: &str| Some(text.trim().to_owned()).filter(|text| !text.is_empty());
+    /// Returns the services among `reachable` whose events a list shows. If the filter is invalid, it
+    /// returns none, and says once why.
+    pub fn choose<'a>(
+        &self,
+        reachable: &'a [(&'a Operator, String)],
+        errors: &mut Vec<OperatorError>,
+    ) -> Vec<&'a (&'a Operator, String)> {
+        if let Err(error) = self.parse() {
+            errors.push(error);
+            return Vec::new();
+        }
+        let is_chosen = |(_, name): &&(_, String)| self.service.is_empty() || self.service == *name;
+        let chosen = Vec::from_iter(reachable.iter().filter(is_chosen));
+        if chosen.is_empty() && errors.is_empty() {
+            let unknown = format!("there is no service {:?}", self.service);
+            errors.push(OperatorError::Refused(unknown));
+        }
+        chosen
+    }
+
+    /// Checks the fields that have a format, and returns the id and the age.
+    fn parse(&self) -> Result<(Option<Uuid>, Option<Duration>), OperatorError> {
         let invalid = |name, value| OperatorError::Refused(format!("invalid {name}: {value:?}"));
         given(&self.state)
             .map(|state| state.parse::<State>().map_err(|_| invalid("state", state)))
             .transpose()?;
-        let id = given(&self.of)
-            .map(|id| id.parse().map_err(|_| invalid("id", id)))
-            .transpose()?;
-        let since = match given(&self.since) {
-            Some(age) => {
-                let age = duration(&age).map_err(|reason| {
-                    OperatorError::Refused(format!("invalid age {age:?}: {reason}"))
-                })?;
-                Some(operator.at(TimeBound::Ago(age)).await?)
-            }
+        let id = given(&self.of).map(|id| id.parse().map_err(|_| invalid("id", id)));
+        let age = given(&self.since).map(|age| {
+            duration(&age)
+                .map_err(|reason| OperatorError::Refused(format!("invalid age {age:?}: {reason}")))
+        });
+        Ok((id.transpose()?, age.transpose()?))
+    }
+
+    /// Like [`resolve`](Self::resolve), but refuses an unknown aggregate.
+    pub async fn resolve_for_repair(
+        &self,
+        operator: &Operator,
+    ) -> Result<InboxFilter, OperatorError> {
+        let filter = self.resolve(operator).await?;
+        admin::ensure_aggregate(operator, filter.selection.aggregate.as_deref()).await?;
+        Ok(filter)
+    }
+
+    pub async fn resolve(&self, operator: &Operator) -> Result<InboxFilter, OperatorError> {
+        let (id, age) = self.parse()?;
+        let since = match age {
+            Some(age) => Some(operator.at(TimeBound::Ago(age)).await?),
             None => None,
         };
         let selection = Selection {
@@ -136,6 +166,10 @@ impl Filter {
             }
         }
     }
+}
+
+fn given(text: &str) -> Option<String> {
+    Some(text.trim().to_owned()).filter(|text| !text.is_empty())
 }
 
 pub(super) fn input(name: &str, label: &str, value: &str, hint: &str) -> Html {

@@ -3,13 +3,13 @@
 use axum::extract::State;
 use axum::response::Response;
 use maud::{Html, html};
-use outbox_core::admin::{ConsumerStatus, OperatorError, Status};
 
 use super::backlog::backlog;
 use super::blocked::{blocked_aggregates, incidents, leases};
 use super::components::{figure, verbatim};
 use super::pipeline::{Stage, StageState, pipeline};
 use super::{LiveRequest, Ui, problems};
+use crate::admin::{ConsumerStatus, OperatorError, Status};
 use crate::format::{duration, rate, size, url};
 use crate::problems::STALL_SECONDS;
 use crate::status::ServiceStatus;

@@ -5,9 +5,6 @@ use axum::extract::{Path, Query, State};
 use axum::routing::get;
 use futures::future::join_all;
 use maud::{Html, html};
-use outbox_core::admin::{
-    self, InboxEvent, InboxFilter, InboxMessage, InboxTable, Operator, OperatorError,
-};
 use serde::Deserialize;
 use uuid::Uuid;
 
@@ -19,6 +16,9 @@ use super::components::{
 use super::filter::{Filter, input};
 use super::repair::Repair;
 use super::{LiveRequest, Ui, ask};
+use crate::admin::{
+    self, InboxEvent, InboxFilter, InboxMessage, InboxTable, Operator, OperatorError,
+};
 use crate::advice::{earlier_event, missing_handlers, reason};
 
 const PAGE_SIZE: u32 = 100;
@@ -67,11 +67,8 @@ async fn list(
     filter: Filter,
     page: Page,
 ) -> Result<Html, OperatorError> {
-    let (reachable, errors) = ui.reachable().await;
-    let chosen: Vec<_> = reachable
-        .iter()
-        .filter(|(_, service)| filter.includes(service))
-        .collect();
+    let (reachable, mut errors) = ui.reachable().await;
+    let chosen = filter.choose(&reachable, &mut errors);
     let queries = chosen.iter().map(|(operator, service)| {
         let filter = Filter {
             service: service.clone(),

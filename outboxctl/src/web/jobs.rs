@@ -3,11 +3,11 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use outbox_core::admin::OperatorError;
 use uuid::Uuid;
 
 use super::repair::Preview;
 use super::report::RepairReport;
+use crate::admin::OperatorError;
 
 /// A new preview pushes out the oldest ones that are not running, to stay within both limits.
 const MAX_JOBS: usize = 100;
@@ -23,11 +23,11 @@ pub(super) struct Jobs(Arc<Mutex<VecDeque<Arc<Job>>>>);
 pub(super) struct Job {
     pub id: Uuid,
     pub preview: Preview,
-    progress: Mutex<Progress>,
+    progress: Mutex<JobState>,
 }
 
 #[derive(Clone, Default)]
-pub(super) struct Progress {
+pub(super) struct JobState {
     pub has_started: bool,
     /// The number of events that the repair has worked through.
     pub done: usize,
@@ -81,7 +81,7 @@ impl Job {
         lock(&self.progress).result = Some(result);
     }
 
-    pub fn progress(&self) -> Progress {
+    pub fn progress(&self) -> JobState {
         lock(&self.progress).clone()
     }
 

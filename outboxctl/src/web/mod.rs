@@ -36,6 +36,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::admin::{InboxTable, Operator, OperatorError};
 use axum::Router;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
@@ -47,7 +48,6 @@ pub use components::event_link;
 use futures::future::join_all;
 pub use live::LiveRequest;
 use outbox_core::Broker;
-use outbox_core::admin::{InboxTable, Operator, OperatorError};
 use outbox_core::db::with_timeout;
 pub use pipeline::{Stage, StageState, pipeline};
 
@@ -128,16 +128,6 @@ impl Ui {
             allow_changes,
             ..self
         }
-    }
-
-    /// The services.
-    pub fn services(&self) -> Vec<&Operator> {
-        self.services.iter().collect()
-    }
-
-    /// The broker.
-    pub fn broker(&self) -> &Broker {
-        &self.broker
     }
 
     /// Returns the reachable services with their names, and the errors of the others.

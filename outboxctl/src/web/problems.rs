@@ -6,11 +6,11 @@ use std::collections::HashSet;
 use axum::extract::State;
 use axum::response::Response;
 use maud::{Html, html};
-use outbox_core::admin::{MAX_LISTED, OperatorError};
 
 use super::components::{alerts, escape};
 use super::{LiveRequest, Ui};
-use crate::problems::Problem;
+use crate::admin::{MAX_LISTED, OperatorError};
+use crate::problems::{Problem, causes};
 use crate::status::ServiceStatus;
 
 /// How many problems of one kind a page shows.
@@ -45,9 +45,12 @@ fn notice(services: &[ServiceStatus], errors: &[OperatorError], length: Length) 
             subject.is_some_and(|subject| subjects.insert(subject))
         })
         .collect();
+    let causes = Vec::from_iter(services.iter().flat_map(|it| causes(&it.database)));
     html! {
         section.notice.stuck[!is_healthy] {
-            @if is_healthy {
+            @if is_healthy && !causes.is_empty() {
+                h1 { "Events are waiting" }
+            } @else if is_healthy {
                 h1 { "No problems" }
                 p.quiet { "Nothing needs an operator." }
             } @else {
@@ -56,6 +59,7 @@ fn notice(services: &[ServiceStatus], errors: &[OperatorError], length: Length) 
                 @if !shared.is_empty() { ul { (items(&shared)) } }
                 @for service in services { (own_problems(service, length)) }
             }
+            @if !causes.is_empty() { ul { @for cause in &causes { li { a href="/parked" { (escape(cause)) } } } } }
         }
     }
 }

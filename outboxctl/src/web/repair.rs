@@ -3,10 +3,6 @@
 use std::time::Duration;
 
 use maud::{Html, html};
-use outbox_core::admin::{
-    self, DryRun, InboxEvent, InboxFilter, InboxTable, Operator, OperatorError, Resolution,
-    Resolved, Selection, State, TimeBound,
-};
 use outbox_core::db::with_timeout;
 use serde::Deserialize;
 use tokio_util::sync::CancellationToken;
@@ -16,7 +12,11 @@ use super::Ui;
 use super::components::{earlier_link, escape, table, text};
 use super::filter::Filter;
 use super::report::{RepairReport, impact_table, inbox_report, incident_table};
-use crate::advice::{cost_of_discard, earlier_event};
+use crate::admin::{
+    self, DryRun, InboxEvent, InboxFilter, InboxTable, Operator, OperatorError, Resolution,
+    Resolved, Selection, State, TimeBound,
+};
+use crate::advice::{earlier_event, warnings};
 use crate::format::{self, counted};
 
 const EVENTS_PER_SECOND: u32 = 500;
@@ -151,9 +151,7 @@ impl Preview {
             }
         };
         let warnings = match &target {
-            Target::Inbox(selected) if selected.resolution == Resolution::Discard => {
-                cost_of_discard(&operator, &selected.events).await?
-            }
+            Target::Inbox(it) => warnings(&operator, it.resolution, &it.events).await?,
             _ => Vec::new(),
         };
         Ok(Self {
@@ -195,6 +193,11 @@ impl Preview {
             .await
     }
 
+    /// Returns true if this is a retry, and a handler is paused.
+    pub(super) fn must_wait(&self) -> bool {
+        matches!(self.repair, Repair::Retry | Repair::RetryParked) && !self.warnings.is_empty()
+    }
+
     /// The address of the list from which the operator has chosen the events.
     pub(super) fn list(&self) -> Option<String> {
         let path = match &self.target {
@@ -234,14 +237,14 @@ impl Target {
             Repair::Replay => {
                 return Ok(Self::Published(Selection {
                     until: Some(operator.at(TimeBound::Ago(Duration::ZERO)).await?),
-                    ..filter.resolve(operator).await?.selection
+                    ..filter.resolve_for_repair(operator).await?.selection
                 }));
             }
             Repair::Release => return Ok(Self::Leases(filter.of.clone())),
             Repair::Republish => return Ok(Self::MissingEvents),
             Repair::Resolve => return Ok(Self::Incidents(filter.of.clone())),
         };
-        let filter = filter.resolve(operator).await?;
+        let filter = filter.resolve_for_repair(operator).await?;
         Ok(Self::Inbox(Box::new(InboxEvents {
             inbox_table,
             resolution,
@@ -312,7 +315,7 @@ impl InboxEvents {
 async fn failed_events(operator: &Operator, filter: &Filter) -> Result<Target, OperatorError> {
     let InboxFilter {
         selection, error, ..
-    } = filter.resolve(operator).await?;
+    } = filter.resolve_for_repair(operator).await?;
     let filter = admin::Filter {
         state: Some(State::Failed),
         selection,

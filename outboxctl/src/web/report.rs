@@ -1,9 +1,9 @@
 //! What a preview or a finished repair shows of the events that it concerns.
 
 use maud::{Html, html};
-use outbox_core::admin::{Impact, InboxEvent, Incident, Repaired, Resolved};
 
 use super::components::{aggregate_of, escape, event_link, table, text};
+use crate::admin::{Impact, InboxEvent, Incident, Repaired, Resolved};
 use crate::advice::reason;
 use crate::format::{self, counted};
 

@@ -3,7 +3,6 @@
 use axum::extract::{Query, State};
 use axum::response::Response;
 use maud::{Html, html};
-use outbox_core::admin::{EventRow, Operator, OperatorError};
 use serde::Deserialize;
 
 use super::change::repair_button;
@@ -13,6 +12,7 @@ use super::components::{
 use super::filter::Filter;
 use super::repair::Repair;
 use super::{LiveRequest, Ui};
+use crate::admin::{EventRow, Operator, OperatorError};
 use crate::format::{elapsed, time};
 use crate::timeline::{Remedy, Timeline, Wait, event_fields};
 
@@ -115,7 +115,7 @@ fn wait_row(ui: &Ui, wait: &Wait) -> [Html; 4] {
             repair_button(ui, Repair::Replay, &Filter::of(&wait.service, id))
         }
         Some(Remedy::Retry { table, id, .. }) => {
-            html! { a href={ "/" (table) "/" (id) } { "Inspect and retry" } }
+            html! { a href={ "/" (table) "/" (id) } { "Inspect" @if ui.allow_changes { " and retry" } } }
         }
         Some(Remedy::Advice(advice)) => text(advice),
         None => Html::default(),
@@ -123,7 +123,7 @@ fn wait_row(ui: &Ui, wait: &Wait) -> [Html; 4] {
     [
         text(&wait.event_type),
         text(format!("It {}.", wait.reason)),
-        html! { @if let Some(at) = &wait.next_attempt_at { time datetime=(at) { (time(at)) } } @else { "none planned" } },
+        html! { @if let Some(at) = &wait.next_attempt_at { time datetime=(at) { (time(at)) } } @else { "when that wait ends" } },
         repair,
     ]
 }

@@ -10,8 +10,9 @@ use serde_json::json;
 use sqlx::{ConnectOptions, PgPool};
 use test_support::outboxctl::{Ctl, kinds, published_outbox};
 use test_support::rows::{insert_events, run};
-use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain};
-use test_support::{Nats, Proxy, eventually};
+use test_support::sql::run_with;
+use test_support::things::{TestOutbox, drain};
+use test_support::{Nats, Proxy, assert_contains, await_eq, await_row};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -25,20 +26,17 @@ async fn an_audit_of_a_consumer_fails_without_the_database_of_its_producer() {
         if has_own_stream {
             write_source(&consumer.db, &consumer.name).await.unwrap();
         }
-        sqlx::query("INSERT INTO inbox_subscriptions (consumer, stream) VALUES ('email', $1)")
-            .bind(stream)
-            .execute(&consumer.db)
-            .await
-            .unwrap();
+        run_with(
+            &consumer.db,
+            "INSERT INTO inbox_subscriptions (consumer, stream) VALUES ('email', $1)",
+            stream,
+        )
+        .await;
         let ctl = Ctl::new(&consumer.db, Nats::shared().await.unwrap().url());
 
         let text = ctl.run(&["audit"]).await;
         assert_eq!(text.code, 1, "{text:?}");
-        assert!(
-            text.out
-                .contains("Nothing was compared. Set PEER_DATABASE_URL"),
-            "{text:?}"
-        );
+        assert_contains(&text.out, &["Nothing was compared. Set PEER_DATABASE_URL"]);
         let output = ctl.run(&["audit", "--json"]).await;
         assert_eq!(output.code, 1, "{output:?}");
         assert_eq!(output.json()["missing_producers"], json!([stream]));
@@ -58,7 +56,7 @@ async fn rows_without_a_value_in_the_unique_column_are_no_double_effect() {
         CREATE FUNCTION outboxctl_aggregates()
         RETURNS TABLE (table_name text, aggregate_type text, each_event_once boolean, unique_column text)
         LANGUAGE sql AS $$ VALUES ('things', 'thing', false, 'label') $$";
-    sqlx::raw_sql(schema).execute(&outbox.db).await.unwrap();
+    run(&outbox.db, schema).await;
     outbox.stream().ensure().await.unwrap();
 
     let output = Ctl::of(&outbox).await.run(&["audit", "--json"]).await;
@@ -182,7 +180,7 @@ async fn a_shorter_outbox_retention_is_named_as_the_cause_of_rows_without_events
         CREATE FUNCTION outboxctl_aggregates()
         RETURNS TABLE (table_name text, aggregate_type text, each_event_once boolean, unique_column text)
         LANGUAGE sql AS $$ VALUES ('things', 'thing', false, NULL) $$";
-    sqlx::raw_sql(schema).execute(&outbox.db).await.unwrap();
+    run(&outbox.db, schema).await;
     retain_one_day(&outbox).await;
 
     let causes = likely_causes(&ctl, "row_without_event").await;
@@ -195,6 +193,46 @@ async fn a_shorter_outbox_retention_is_named_as_the_cause_of_rows_without_events
         .json(&["audit"])
         .await;
     assert_eq!(audit["likely_causes"], json!([]));
+}
+
+#[tokio::test]
+async fn an_audit_keeps_only_the_first_findings_of_each_kind_and_still_names_their_cause() {
+    let outbox = TestOutbox::new().await;
+    let ctl = Ctl::of(&outbox).await;
+    let deleted_by_retention = "
+        CREATE TABLE things AS SELECT generate_series(1, 12000) AS id, 1 AS version, at AS created_at, at AS updated_at
+        FROM (SELECT now() - interval '3 days' AS at) old;
+        UPDATE outbox_retention_watermark SET stream_sequence = 12000;
+        CREATE FUNCTION outboxctl_aggregates()
+        RETURNS TABLE (table_name text, aggregate_type text, each_event_once boolean, unique_column text)
+        LANGUAGE sql AS $$ VALUES ('things', 'thing', false, NULL) $$";
+    run(&ctl.db, deleted_by_retention).await;
+
+    let output = ctl.run(&["audit", "--audit-recheck-delay=1ms"]).await;
+
+    assert_eq!(output.code, 1, "{output:?}");
+    let parts = ["at least 10000 findings", "OUTBOX_RETENTION"];
+    assert_contains(&output.out, &parts);
+}
+
+#[tokio::test]
+async fn an_event_that_is_younger_than_the_audit_is_no_finding() {
+    let (outbox, ctl) = published_outbox(1).await;
+    let mut lock = ctl.db.begin().await.unwrap();
+    run(&mut *lock, "LOCK TABLE outbox_retention_watermark").await;
+    let append_meanwhile = async {
+        let waits = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
+        await_row(&ctl.db, waits).await;
+        outbox.append(Uuid::now_v7(), 1).await;
+        lock.rollback().await.unwrap();
+    };
+    let audit = ["audit", "--audit-recheck-delay=1ms"];
+
+    let (during, ()) = tokio::join!(ctl.run(&audit), append_meanwhile);
+
+    assert_eq!(during.code, 0, "{during:?}");
+    let next = ctl.run(&audit).await;
+    next.assert_out(1, "event without publication");
 }
 
 #[tokio::test]
@@ -313,18 +351,9 @@ async fn an_audit_ends_in_time_on_a_large_stream_or_a_silent_broker() {
     );
 
     let freeze = async {
-        let stream = outbox
-            .jetstream
-            .get_stream(&outbox.name.name)
-            .await
-            .unwrap();
-        eventually(WAIT_TIMEOUT, "it reads the stream", async || {
-            match stream.get_info().await.unwrap().state.consumer_count {
-                0 => Err("no reader"),
-                _ => Ok(()),
-            }
-        })
-        .await;
+        let stream = outbox.broker_stream().await;
+        let has_reader = async || stream.get_info().await.unwrap().state.consumer_count > 0;
+        await_eq("it reads the stream", true, has_reader).await;
         nats.freeze().await.unwrap();
     };
     let (audit, ()) = futures::join!(ctl.run(&["audit"]), freeze);

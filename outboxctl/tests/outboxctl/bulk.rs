@@ -1,6 +1,7 @@
 //! Retries and discards of many events at once.
 
 use serde_json::json;
+use test_support::sql::query_value;
 use test_support::things::run;
 use test_support::{await_count, await_rows};
 
@@ -57,13 +58,8 @@ async fn a_discard_within_one_aggregate_reads_a_constant_number_of_rows_for_each
     // The statistics arrive when the connections of outboxctl end.
     let deleted = "SELECT n_tup_del FROM pg_stat_user_tables WHERE relname = 'parked_events'";
     await_count(&outbox.db, deleted, EVENTS.into()).await;
-    let read: i64 = sqlx::query_scalar(
-        "SELECT (sum(idx_tup_read) + max(seq_tup_read))::bigint
-         FROM pg_stat_user_indexes JOIN pg_stat_user_tables USING (relname) WHERE relname = 'parked_events'",
-    )
-    .fetch_one(&outbox.db)
-    .await
-    .unwrap();
+    let read: i64 = query_value(&outbox.db, "SELECT (sum(idx_tup_read) + max(seq_tup_read))::bigint
+         FROM pg_stat_user_indexes JOIN pg_stat_user_tables USING (relname) WHERE relname = 'parked_events'").await;
     assert!(read < 30 * i64::from(EVENTS), "{read}");
 }
 

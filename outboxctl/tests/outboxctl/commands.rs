@@ -5,8 +5,9 @@ use std::process::Stdio;
 
 use serde_json::json;
 use test_support::outboxctl::{Ctl, capture, fail, fits_80_columns, run_at_a_terminal, uuid};
-use test_support::program;
+use test_support::sql::run_with;
 use test_support::things::{TestOutbox, drain};
+use test_support::{assert_contains, program};
 use tokio::process::Command;
 use uuid::Uuid;
 
@@ -211,11 +212,7 @@ async fn events_are_listed_by_state_type_aggregate_time_and_error() {
     let waits =
         "UPDATE outbox_deliveries SET next_attempt_at = now() + interval '1 hour', attempts = 1
                  WHERE aggregate_id = $1::text AND aggregate_sequence = 1";
-    sqlx::query(waits)
-        .bind(backoff)
-        .execute(&outbox.db)
-        .await
-        .unwrap();
+    run_with(&outbox.db, waits, backoff).await;
     outbox.lease_to_a_frozen_relay(leased, 1, "1h").await;
 
     let list = async |filter: &[&str]| -> BTreeSet<(Uuid, i64)> {
@@ -318,10 +315,7 @@ async fn status_names_failed_events_and_the_events_they_block() {
         (1, aggregate, &json!(2))
     );
     let text = ctl.run(&["status"]).await.out;
-    assert!(
-        text.contains("1 event failed: outboxctl list --state failed"),
-        "{text}"
-    );
+    assert_contains(&text, &["1 event failed: outboxctl list --state failed"]);
     assert!(text.contains("2 events blocked"), "{text}");
     for arguments in [
         &["status"][..],

@@ -35,10 +35,7 @@ async fn erase_refuses_events_in_flight_and_names_unchecked_subscriptions() {
             .contains("slow has not reached message 1")
     );
     let other = erase(Uuid::now_v7()).await;
-    assert!(
-        other.code == 1 && other.out.contains("subscription slow may have copies"),
-        "{other:?}"
-    );
+    other.assert_out(1, "subscription slow may have copies");
     assert_eq!(
         (outbox.count("true").await, outbox.published().await.len()),
         (1, 1)

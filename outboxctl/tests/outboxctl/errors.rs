@@ -4,8 +4,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use test_support::outboxctl::{Ctl, CtlOutput, capture, fits_80_columns, published_outbox};
+use test_support::sql::run;
 use test_support::things::TestOutbox;
-use test_support::{Postgres, program};
+use test_support::{assert_contains, new_database, program};
 use tokio::process::Command;
 use uuid::Uuid;
 
@@ -82,12 +83,7 @@ async fn an_unreachable_server_is_named_with_its_setting() {
 
 #[tokio::test]
 async fn a_database_without_an_outbox_gets_a_specific_error() {
-    let url = Postgres::shared()
-        .await
-        .unwrap()
-        .create_database("empty")
-        .await
-        .unwrap();
+    let url = new_database("empty").await.unwrap();
     let id = Uuid::now_v7().to_string();
     for command in [
         &["status"][..],
@@ -112,10 +108,7 @@ async fn a_database_without_an_outbox_gets_a_specific_error() {
 async fn a_refused_statement_is_shown_without_postgres_source_lines() {
     let outbox = TestOutbox::new().await;
     let ctl = Ctl::of(&outbox).await;
-    sqlx::raw_sql("ALTER TABLE outbox_events RENAME TO renamed")
-        .execute(&outbox.db)
-        .await
-        .unwrap();
+    run(&outbox.db, "ALTER TABLE outbox_events RENAME TO renamed").await;
     let output = ctl.run(&["list"]).await;
     assert!(
         output
@@ -123,11 +116,9 @@ async fn a_refused_statement_is_shown_without_postgres_source_lines() {
             .starts_with("outboxctl: DATABASE_URL: database things_"),
         "{output:?}"
     );
-    assert!(
-        output
-            .err
-            .contains(": relation \"outbox_events\" does not exist (an older release"),
-        "{output:?}"
+    assert_contains(
+        &output.err,
+        &[": relation \"outbox_events\" does not exist (an older release"],
     );
 }
 
@@ -157,11 +148,9 @@ async fn an_audit_refuses_two_addresses_of_one_service() {
                 .run(&[command, &["--peer-database-url", &same]].concat())
                 .await;
             assert_eq!((output.code, output.out.as_str()), (2, ""), "{output:?}");
-            assert!(
-                output
-                    .err
-                    .contains("DATABASE_URL and PEER_DATABASE_URL both lead to things"),
-                "{output:?}"
+            assert_contains(
+                &output.err,
+                &["DATABASE_URL and PEER_DATABASE_URL both lead to things"],
             );
         }
     }
@@ -173,17 +162,11 @@ async fn an_audit_claims_only_what_it_compared() {
     let other = TestOutbox::new().await;
     let peer = Ctl::of(&other).await.url();
     let output = Ctl::of(&empty).await.with_peer(&peer).run(&["audit"]).await;
-    assert!(
-        output.code == 0 && output.out.contains("Nothing was compared"),
-        "{output:?}"
-    );
+    output.assert_out(0, "Nothing was compared");
 
     let (_outbox, ctl) = published_outbox(1).await;
     let output = ctl.with_peer(&peer).run(&["audit"]).await;
-    assert!(
-        output.code == 0 && output.out.contains("its rows are not compared"),
-        "{output:?}"
-    );
+    output.assert_out(0, "its rows are not compared");
     assert!(
         output.out.contains("could not compare everything")
             && !output.out.contains("no event is lost"),

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use serde_json::json;
 use test_support::outboxctl::{Ctl, capture, fail, published_outbox};
+use test_support::sql::run_with;
 use test_support::things::{drain, run};
 use uuid::Uuid;
 
@@ -55,10 +56,7 @@ async fn a_key_is_found_in_upper_case_and_by_the_digits_that_the_web_ui_shows() 
     let twin = Uuid::from_u128(0x123_dead_beef);
     outbox.append(twin, 1).await;
     let output = ctl.run(&["show", "…deadbeef"]).await;
-    assert!(
-        output.code == 1 && output.err.contains(&format!("{twin}, {key}")),
-        "{output:?}"
-    );
+    output.assert_err(1, &format!("{twin}, {key}"));
 }
 
 #[tokio::test]
@@ -122,15 +120,41 @@ async fn erase_takes_a_key_in_upper_case_and_fails_for_an_unknown_one() {
 
     for (kind, key) in [("things", &*upper), ("thing", "42")] {
         let output = ctl.run(&["erase", kind, key, "--yes"]).await;
-        assert!(
-            output.code == 1 && output.out.contains("no database knows"),
-            "{output:?}"
-        );
+        output.assert_out(1, "no database knows");
     }
     for events in [1, 0] {
         let erased = ctl.json(&["erase", "thing", &upper, "--yes"]).await;
         assert_eq!(erased["result"]["outbox_events"], events);
     }
+}
+
+#[tokio::test]
+async fn a_repair_of_a_mistyped_aggregate_fails_and_records_nothing() {
+    let (outbox, ctl) = published_outbox(0).await;
+    let key = Uuid::now_v7();
+    let event = outbox.append(key, 1).await;
+    // Release 0.8.0 has recorded such replays.
+    let replayed = r#"INSERT INTO operator_actions (action_id, operator, command, details)
+                      VALUES (gen_random_uuid(), 'bob', 'replay', '{"request": {"aggregate": "typo"}}')"#;
+    run(&ctl.db, replayed).await;
+
+    for repair in [
+        "replay",
+        "requeue",
+        "parked retry",
+        "parked discard",
+        "dead-letters retry",
+        "dead-letters discard",
+        "timeouts cancel",
+    ] {
+        for (name, code) in [("typo", 1), (&event.to_string(), 1), (&key.to_string(), 0)] {
+            let arguments = repair.split(' ').chain(["--aggregate", name, "--yes"]);
+            let output = ctl.run(&Vec::from_iter(arguments)).await;
+            assert_eq!(output.code, code, "{repair} {name}: {output:?}");
+        }
+    }
+    assert_eq!(ctl.run(&["erase", "thing", "typo", "--yes"]).await.code, 1);
+    assert_eq!(ctl.actions().await.len(), 1);
 }
 
 #[tokio::test]
@@ -155,7 +179,7 @@ async fn a_capital_m_in_an_age_is_refused() {
         &["purge", "--older-than", "30M"],
     ] {
         let output = ctl.run(arguments).await;
-        assert!(output.code == 2 && output.err.contains("30m"), "{output:?}");
+        output.assert_err(2, "30m");
     }
 }
 
@@ -163,11 +187,12 @@ async fn a_capital_m_in_an_age_is_refused() {
 async fn the_command_that_status_prints_runs_in_a_shell() {
     let (outbox, ctl) = published_outbox(0).await;
     let key = format!("it's a $long key\u{200b} {}", "with spaces ".repeat(6));
-    sqlx::query("SELECT outbox_append('thing', $1::text, 1, 'Made', '{}')")
-        .bind(&key)
-        .execute(&ctl.db)
-        .await
-        .unwrap();
+    run_with(
+        &ctl.db,
+        "SELECT outbox_append('thing', $1::text, 1, 'Made', '{}')",
+        &key,
+    )
+    .await;
     drain(&outbox.relay()).await;
     let park = "
         INSERT INTO parked_events (consumer, event_id, source, aggregate_type, aggregate_id, aggregate_sequence, event_type,

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use async_nats::jetstream::consumer::pull;
 use expect_test::expect_file;
-use outbox_core::{Outbox, timeouts};
+use outbox_core::timeouts;
 use serde_json::{Value, json};
 use test_support::outboxctl::{Ctl, fail, published_outbox};
-use test_support::things::{TestOutbox, ThingHappened, context, drain, run};
+use test_support::things::{TestOutbox, ThingHappened, begin, drain, run};
 use uuid::Uuid;
 
 /// The aggregate whose three events are published. Commands name it by this key.
@@ -55,6 +55,7 @@ const TROUBLE: &str = "
                                   'ce-dataschemaversion', '1'),
                '{}', 'gap', now() + interval '1 hour', now() - interval '1 hour', true
         FROM published WHERE aggregate_sequence = 3;
+    UPDATE parked_events SET paused_until = now() + interval '1 hour';
     INSERT INTO inbox_rebuilds (consumer, next_sequence) VALUES ('balances', 1);
     UPDATE inbox_timeouts SET due_at = now() - interval '1 hour';
     INSERT INTO data_loss_incidents (incident_id, kind, stream, first_sequence, last_sequence, events, subscriptions)
@@ -79,10 +80,7 @@ async fn service_in_trouble() -> (TestOutbox, Ctl) {
     fail(&outbox, failed, 1).await;
     outbox.lease_to_a_frozen_relay(leased, 1, "1h").await;
 
-    let mut tx = Outbox::new(outbox.db.clone())
-        .begin(&context())
-        .await
-        .unwrap();
+    let mut tx = begin(&outbox.db).await;
     let tomorrow = Duration::from_hours(24);
     timeouts::schedule(&mut tx, 42, tomorrow, &ThingHappened(json!({})))
         .await

@@ -1,8 +1,9 @@
 //! What a command reads and prints does not grow with the tables.
 
-use test_support::await_rows;
 use test_support::outboxctl::{Ctl, published_outbox};
+use test_support::sql::query_value;
 use test_support::things::run;
+use test_support::{assert_contains, await_rows};
 
 /// Fills each table that a look-up reads with `rows` aggregates, whose keys are 1, 2, 3 and so on.
 /// Every second event is unpublished.
@@ -35,7 +36,7 @@ async fn rows_read(ctl: &Ctl) -> i64 {
     let connections = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'outboxctl'";
     await_rows(&ctl.db, connections, &["0"]).await;
     let sum = "SELECT ((SELECT sum(seq_tup_read) FROM pg_stat_user_tables) + (SELECT sum(idx_tup_read) FROM pg_stat_user_indexes))::bigint";
-    sqlx::query_scalar(sum).fetch_one(&ctl.db).await.unwrap()
+    query_value(&ctl.db, sum).await
 }
 
 #[tokio::test]
@@ -95,9 +96,6 @@ async fn a_dry_run_counts_every_row_and_prints_the_first_hundred() {
     fill(&ctl, "thing", 102).await;
     for command in ["parked retry --all", "timeouts cancel --type Expired"] {
         let text = ctl.run(&Vec::from_iter(command.split(' '))).await.out;
-        assert!(
-            text.contains(" 102 ") && text.contains("and 2 more"),
-            "{text}"
-        );
+        assert_contains(&text, &[" 102 ", "and 2 more"]);
     }
 }

@@ -17,7 +17,7 @@ use test_support::rows::insert_events;
 use test_support::things::{
     TestOutbox, ThingHappened, WAIT_TIMEOUT, database, drain, run, take_messages,
 };
-use test_support::{Nats, Postgres, await_rows, eventually};
+use test_support::{Nats, Postgres, await_eq, await_rows, eventually};
 use time::OffsetDateTime;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -59,11 +59,7 @@ impl Fixture {
         let (outbox, producer) = published_outbox(0).await;
         let inbox = database(Postgres::shared().await.unwrap()).await;
         Self {
-            stream: outbox
-                .jetstream
-                .get_stream(&outbox.name.name)
-                .await
-                .unwrap(),
+            stream: outbox.broker_stream().await,
             subscription: Subscription::new(outbox.name.clone(), "ledger"),
             consumer: Ctl::new(&inbox, Nats::shared().await.unwrap().url())
                 .with_peer(&producer.url()),
@@ -159,11 +155,8 @@ impl Fixture {
             ..self.stream.cached_info().config.clone()
         };
         self.outbox.jetstream.update_stream(config).await.unwrap();
-        eventually(WAIT_TIMEOUT, "the messages expire", async || {
-            let messages = self.stream.get_info().await.unwrap().state.messages;
-            (messages == 0).ok_or(messages)
-        })
-        .await;
+        let messages = async || self.stream.get_info().await.unwrap().state.messages;
+        await_eq("the messages expire", 0, messages).await;
     }
 
     async fn assert_no_loss(&self, counts: Value) {
@@ -205,10 +198,7 @@ async fn a_loss_is_reported_until_the_named_command_has_run_even_if_the_consumer
 
     assert_eq!(command, format!("outboxctl replay {taken} --yes"));
     let text = fixture.consumer.run(&AUDIT[..3]).await;
-    assert!(
-        text.code == 1 && text.out.contains(&format!("of things:\n{command}\n")),
-        "{text:?}"
-    );
+    text.assert_out(1, &format!("of things:\n{command}\n"));
     assert_eq!(
         (
             snapshot(&fixture.outbox.db).await,
@@ -686,10 +676,7 @@ async fn the_audit_says_to_delete_the_durable_of_a_removed_subscription() {
 
     let output = producer.run(&AUDIT).await;
 
-    assert!(
-        output.code == 1 && output.out.contains("delete its durable consumer"),
-        "{output:?}"
-    );
+    output.assert_out(1, "delete its durable consumer");
     fixture.stream.delete_consumer("ledger").await.unwrap();
     assert_eq!(producer.run(&AUDIT).await.code, 0);
 }
@@ -731,10 +718,7 @@ async fn a_stream_that_comes_from_no_outbox_needs_no_database() {
 
     let output = fixture.consumer.with_peer("").run(&AUDIT).await;
 
-    assert!(
-        output.code == 0 && output.out.contains("no event from an outbox"),
-        "{output:?}"
-    );
+    output.assert_out(0, "no event from an outbox");
 }
 
 #[tokio::test]
@@ -760,8 +744,5 @@ async fn the_audit_fails_on_an_old_copy_of_an_outbox_but_not_on_a_purged_outbox(
         .run(&AUDIT)
         .await;
 
-    assert!(
-        output.code == 1 && output.out.contains("an old copy"),
-        "{output:?}"
-    );
+    output.assert_out(1, "an old copy");
 }

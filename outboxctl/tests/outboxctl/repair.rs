@@ -4,10 +4,11 @@ use futures::future::join_all;
 use outbox_core::config::RetentionConfig;
 use outbox_core::internal::Retention;
 use serde_json::{Value, json};
-use test_support::eventually;
 use test_support::outboxctl::{Ctl, by_aggregate, fail, published_outbox};
 use test_support::rows::insert_published;
-use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain};
+use test_support::sql::run;
+use test_support::things::{TestOutbox, drain};
+use test_support::{assert_contains, await_eq};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -94,10 +95,7 @@ async fn requeue_takes_events_by_id_and_type_and_says_which_it_cannot() {
         ])
         .await;
     assert_eq!(output.code, 1, "{output:?}");
-    assert!(
-        output.out.contains("requeued 1 event") && output.out.contains(&unknown),
-        "{output:?}"
-    );
+    assert_contains(&output.out, &["requeued 1 event", &unknown]);
     assert!(!outbox.state(aggregate, 1).await.is_failed);
 
     fail(&outbox, aggregate, 1).await;
@@ -161,13 +159,8 @@ async fn a_dead_workers_leases_are_released_while_relays_run() {
     outbox.lease_to_a_frozen_relay(held, 1, "1h").await;
     let stop = CancellationToken::new();
     let relay = tokio::spawn(outbox.quick_relay().run(stop.clone()));
-    eventually(WAIT_TIMEOUT, "the others flow", async || {
-        match outbox.count("published_at IS NOT NULL").await {
-            2 => Ok(()),
-            marked => Err(marked),
-        }
-    })
-    .await;
+    let marked = async || outbox.count("published_at IS NOT NULL").await;
+    await_eq("the others flow", 2, marked).await;
     assert_eq!(outbox.published_of(free).await, [1, 2]);
 
     let status = ctl.run(&["status", "--json"]).await.json();
@@ -192,13 +185,8 @@ async fn a_dead_workers_leases_are_released_while_relays_run() {
         ctl.last_action().await,
         ("alice".into(), "release".into(), 1, true)
     );
-    eventually(WAIT_TIMEOUT, "they are published", async || {
-        match outbox.published_of(held).await.as_slice() {
-            [1, 2] => Ok(()),
-            published => Err(published.to_vec()),
-        }
-    })
-    .await;
+    let published = async || outbox.published_of(held).await;
+    await_eq("they are published", [1, 2], published).await;
     stop.cancel();
     relay.await.unwrap();
 }
@@ -214,7 +202,7 @@ async fn purge_removes_only_old_published_events() {
     fail(&outbox, failed, 1).await;
     let aged = "UPDATE outbox_deliveries SET created_at = created_at - interval '15 days',
                 published_at = published_at - interval '15 days' WHERE aggregate_sequence < 3 OR published_at IS NULL";
-    sqlx::query(aged).execute(&outbox.db).await.unwrap();
+    run(&outbox.db, aged).await;
 
     let longer = ctl
         .command(&["purge", "--json"])

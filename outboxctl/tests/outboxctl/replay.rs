@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use outbox_core::nats::MESSAGE_ID;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
-use test_support::eventually;
 use test_support::outboxctl::{by_aggregate, capture, published_outbox, run_at_a_terminal};
 use test_support::things::{WAIT_TIMEOUT, drain, messages};
+use test_support::{assert_contains, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -36,9 +36,9 @@ async fn a_replay_keeps_its_rate_and_the_order_of_each_aggregate() {
 
     let shown =
         run_at_a_terminal(&ctl, &["replay", "--since", "1h", "--rate", "60", "--yes"]).await;
-    assert!(
-        shown.contains("\rpublished again 6 of 90") && shown.contains("published again 90 of 90"),
-        "{shown}"
+    assert_contains(
+        &shown,
+        &["\rpublished again 6 of 90", "published again 90 of 90"],
     );
 
     let aggregate = again.keys().next().unwrap();
@@ -56,18 +56,14 @@ async fn a_replay_keeps_its_rate_and_the_order_of_each_aggregate() {
         ])
         .await;
     assert_eq!(refused.code, 1, "{refused:?}");
-    assert!(
-        refused.out.contains("published 1 event again")
-            && refused.out.contains("this outbox does not have"),
-        "{refused:?}"
+    assert_contains(
+        &refused.out,
+        &["published 1 event again", "this outbox does not have"],
     );
 
     let waiting = outbox.append(Uuid::now_v7(), 1).await;
     let refused = ctl.run(&["replay", &waiting.to_string(), "--yes"]).await;
-    assert!(
-        refused.code == 1 && refused.out.contains("is not published"),
-        "{refused:?}"
-    );
+    refused.assert_out(1, "is not published");
 }
 
 #[tokio::test]
@@ -239,11 +235,7 @@ async fn operators_replay_and_republish_at_once_while_a_relay_runs() {
         }
     }
 
-    outbox
-        .jetstream
-        .delete_stream(&outbox.name.name)
-        .await
-        .unwrap();
+    outbox.delete_stream().await;
     let rebuild = ["republish", "--yes"];
     let writer = async {
         for sequence in 31..=60 {

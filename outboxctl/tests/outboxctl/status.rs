@@ -1,6 +1,7 @@
 //! outboxctl status exits with 1 whenever something waits and does not move.
 
 use test_support::outboxctl::Ctl;
+use test_support::sql::{run, run_with};
 use test_support::things::TestOutbox;
 use uuid::Uuid;
 
@@ -15,7 +16,7 @@ async fn events_that_no_relay_publishes_are_a_problem_within_seconds() {
         "it has just been appended"
     );
     let age = "UPDATE outbox_deliveries SET created_at = created_at - interval '15 seconds'";
-    sqlx::query(age).execute(&outbox.db).await.unwrap();
+    run(&outbox.db, age).await;
     ctl.await_problem("no relay has published any").await;
 }
 
@@ -28,11 +29,7 @@ async fn due_parked_events_that_no_consumer_takes_are_a_problem() {
                                            subject, headers, payload, reason, next_attempt_at, aggregate_type)
                 VALUES ('things', $1::uuid, '/others', $1, 1, 'Other', 'others.Other', '{}', '', 'retry',
                         now() - interval '15 seconds', 'other')";
-    sqlx::query(park)
-        .bind(Uuid::now_v7())
-        .execute(&outbox.db)
-        .await
-        .unwrap();
+    run_with(&outbox.db, park, Uuid::now_v7()).await;
     ctl.await_problem("1 event parked for things and due, but no consumer takes them")
         .await;
 }

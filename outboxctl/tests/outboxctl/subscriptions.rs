@@ -2,15 +2,16 @@
 
 use async_nats::jetstream::consumer::pull;
 use serde_json::json;
-use test_support::await_rows;
 use test_support::browser::Browser;
 use test_support::outboxctl::{Ctl, published_outbox, run_at_a_terminal};
 use test_support::rows::run;
+use test_support::sql::run_with;
 use test_support::things::{TestOutbox, drain, messages};
 use test_support::ui_server::{TOKEN, UiServer, WITH_CHANGES};
+use test_support::{assert_contains, await_rows};
 use uuid::Uuid;
 
-use crate::support::{assert_contains, load_page};
+use crate::support::load_page;
 
 /// Of one aggregate, `email` and `ledger` have applied event 1, and have event 2 as a dead letter.
 /// `email` has parked event 3.
@@ -174,11 +175,12 @@ async fn payloads_are_shown_as_stored() {
     let ctl = Ctl::of(&outbox).await;
     let ui = UiServer::start(&ctl, &[]).await;
     let stored = r#"{"z": 123456789012345678901234567890.10, "aa": "two  spaces"}"#;
-    sqlx::query("SELECT outbox_append('thing', 'k'::text, 1, 'Big', $1::jsonb)")
-        .bind(stored)
-        .execute(&outbox.db)
-        .await
-        .unwrap();
+    run_with(
+        &outbox.db,
+        "SELECT outbox_append('thing', 'k'::text, 1, 'Big', $1::jsonb)",
+        stored,
+    )
+    .await;
     drain(&outbox.relay()).await;
     assert_contains(&ctl.run(&["show", "k"]).await.out, &[stored]);
     assert_contains(&ctl.run(&["show", "k", "--json"]).await.out, &[stored]);
@@ -406,8 +408,5 @@ async fn a_retry_shows_its_progress() {
 
     let shown = run_at_a_terminal(&ctl, &["dead-letters", "retry", "--all", "--yes"]).await;
 
-    assert!(
-        shown.contains("\rworked through 1 of 2\rworked through 2 of 2"),
-        "{shown}"
-    );
+    assert_contains(&shown, &["\rworked through 1 of 2\rworked through 2 of 2"]);
 }

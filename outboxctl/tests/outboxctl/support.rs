@@ -21,10 +21,3 @@ pub async fn load_page(ui: &UiServer, path: &str) -> String {
     })
     .await
 }
-
-#[track_caller]
-pub fn assert_contains(text: &str, parts: &[&str]) {
-    for part in parts {
-        assert!(text.contains(part), "{part} is not in\n{text}");
-    }
-}

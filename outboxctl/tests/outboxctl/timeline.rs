@@ -5,9 +5,11 @@ use std::time::Duration;
 use outbox_core::config::ConsumerConfig;
 use outbox_core::db::write_source;
 use outbox_core::timeouts::{Dispatcher, schedule};
-use outbox_core::{DomainEvent, EventContext, Handlers, Outbox, Transaction};
-use outbox_core::{Handler, HandlerError, Received};
+use outbox_core::{
+    DomainEvent, EventContext, Handler, HandlerError, Handlers, Outbox, Received, Transaction,
+};
 use serde::{Deserialize, Serialize};
+use test_support::assert_contains;
 use test_support::browser::Browser;
 use test_support::outboxctl::{Ctl, fail, published_outbox};
 use test_support::things::{TestOutbox, ThingHappened, context, drain, run};
@@ -287,9 +289,6 @@ async fn the_timeline_of_a_long_history_shows_its_end() {
     run(&outbox.db, append).await;
 
     let page = load_page(&UiServer::start(&ctl, &[]).await, "/timeline?of=thing/long").await;
-    assert!(
-        page.contains("the last 100 of 250") && page.contains("sequence 250<"),
-        "{page}"
-    );
+    assert_contains(&page, &["the last 100 of 250", "sequence 250<"]);
     assert_eq!(page.matches("<details").count(), 100);
 }

@@ -7,8 +7,9 @@ use outbox_core::timeouts::{Dispatcher, schedule};
 use outbox_core::{DomainEvent, Handler, HandlerError, Handlers, Outbox, Received, Transaction};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use test_support::assert_contains;
 use test_support::outboxctl::{Ctl, published_outbox};
-use test_support::things::{context, run};
+use test_support::things::{begin, run};
 use test_support::ui_server::{UiServer, WITH_CHANGES};
 use uuid::Uuid;
 
@@ -38,7 +39,7 @@ impl Handler<Reminder> for Reject {
 
 /// Returns the id of the timeout.
 async fn schedule_reminder(ctl: &Ctl, key: &str, days: u64) -> String {
-    let mut tx = Outbox::new(ctl.db.clone()).begin(&context()).await.unwrap();
+    let mut tx = begin(&ctl.db).await;
     let reminder = Reminder {
         email: "ada@example.com".into(),
     };
@@ -75,10 +76,7 @@ async fn timeouts_are_listed_by_due_time_and_only_the_selected_ones_are_cancelle
         assert_eq!(keys(&listed), expected, "{filter:?}");
     }
     let text = ctl.run(&["timeouts", "list"]).await.out;
-    assert!(
-        text.contains(&id) && text.contains("Reminder, version 1, of booking/42"),
-        "{text}"
-    );
+    assert_contains(&text, &[&id, "Reminder, version 1, of booking/42"]);
 
     assert_eq!(ctl.run(&["timeouts", "cancel", "--yes"]).await.code, 2);
     let (dry, applied) = ctl
@@ -110,10 +108,7 @@ async fn a_timeout_that_the_service_has_taken_is_not_cancelled() {
 
     assert_eq!(ctl.json(&["timeouts", "list"]).await, json!([]));
     let output = ctl.run(&["timeouts", "cancel", &id, "--yes"]).await;
-    assert!(
-        output.code == 1 && output.out.contains("no scheduled timeout has the id"),
-        "{output:?}"
-    );
+    output.assert_out(1, "no scheduled timeout has the id");
     assert_eq!(ctl.json(&["dead-letters", "list"]).await[0]["event_id"], id);
 }
 

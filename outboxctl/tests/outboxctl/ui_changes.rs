@@ -2,10 +2,11 @@
 
 use reqwest::StatusCode;
 use test_support::browser::Browser;
-use test_support::http_client;
 use test_support::outboxctl::{Ctl, fail, snapshot};
+use test_support::sql::run;
 use test_support::things::TestOutbox;
 use test_support::ui_server::{TOKEN, UiServer, WITH_CHANGES};
+use test_support::{assert_contains, http_client};
 use uuid::Uuid;
 
 use crate::support::load_page;
@@ -126,10 +127,7 @@ async fn an_unreachable_database_hides_no_other_service() {
 #[tokio::test]
 async fn a_database_error_hides_no_other_service() {
     let ((_outbox, ctl), (other, others_ctl)) = (failed_event().await, failed_event().await);
-    sqlx::query("ALTER TABLE outbox_deliveries RENAME TO gone")
-        .execute(&other.db)
-        .await
-        .unwrap();
+    run(&other.db, "ALTER TABLE outbox_deliveries RENAME TO gone").await;
     let ui = UiServer::start(&ctl.with_peer(&others_ctl.url()), &WITH_CHANGES).await;
     for (path, expected) in [("/flow", "From things"), ("/events", "ThingHappened")] {
         let text = load_page(&ui, path).await;
@@ -145,17 +143,14 @@ async fn resolve_shows_the_incidents_that_it_closes() {
     let (outbox, ctl) = failed_event().await;
     let loss = "INSERT INTO data_loss_incidents (incident_id, kind, stream, first_sequence, last_sequence, events)
                 VALUES (gen_random_uuid(), 'messages_missed', 'OTHERS', 3, 7, 5)";
-    sqlx::query(loss).execute(&outbox.db).await.unwrap();
+    run(&outbox.db, loss).await;
     let ui = UiServer::start(&ctl, &WITH_CHANGES).await;
     let preview = load_page(
         &ui,
         "/change?service=things&repair=resolve&of=messages_missed",
     )
     .await;
-    assert!(
-        preview.contains("messages_missed") && preview.contains("OTHERS"),
-        "{preview}"
-    );
+    assert_contains(&preview, &["messages_missed", "OTHERS"]);
 }
 
 #[tokio::test]

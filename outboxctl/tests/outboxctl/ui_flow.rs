@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use async_nats::jetstream::consumer::pull;
+use test_support::assert_contains;
 use test_support::outboxctl::{Ctl, fail, published_outbox};
 use test_support::rows::run;
 use test_support::things::TestOutbox;
@@ -10,7 +11,7 @@ use test_support::ui_server::UiServer;
 use time::OffsetDateTime;
 use uuid::Uuid;
 
-use crate::support::{assert_contains, load_page};
+use crate::support::load_page;
 use crate::ui_support::{insert_dead_letters, insert_parked, ledger};
 
 #[tokio::test]
@@ -106,4 +107,30 @@ async fn many_problems_of_one_kind_are_a_count_the_first_few_and_a_link() {
     assert_eq!(flow.matches("is not refunded").count(), 3);
     let all = load_page(&ui, "/problems").await;
     assert_eq!(all.matches("is not refunded").count(), 147);
+}
+
+#[tokio::test]
+async fn flow_shows_the_error_of_a_handler_before_its_events_are_a_problem() {
+    let (outbox, ctl) = ledger().await;
+    insert_parked(&outbox.db, "42", 1, 1).await;
+    let fail = "UPDATE parked_events SET reason = 'retry', next_attempt_at = now(), last_error = 'it gets 401'";
+    run(&outbox.db, fail).await;
+    let ui = UiServer::start(&ctl, &[]).await;
+
+    assert_contains(&load_page(&ui, "/flow").await, &["failed: it gets 401"]);
+    let timeline = load_page(&ui, "/timeline?of=thing/42").await;
+    assert_contains(&timeline, &[">Inspect<"]);
+}
+
+#[tokio::test]
+async fn a_list_says_once_what_is_wrong_with_its_filter() {
+    let ((_outbox, ctl), (_other, peer)) = (ledger().await, ledger().await);
+    run(&peer.db, "UPDATE outbox_source SET source = '/others'").await;
+    let ui = UiServer::start(&ctl.with_peer(&peer.url()), &[]).await;
+    for list in ["/events", "/parked", "/dead-letters"] {
+        for (filter, error) in [("since=x", "invalid age"), ("service=x", "no service")] {
+            let page = load_page(&ui, &format!("{list}?{filter}")).await;
+            assert_eq!(page.matches(error).count(), 1, "{page}");
+        }
+    }
 }

@@ -5,12 +5,13 @@ use serde_json::json;
 use sqlx::{PgPool, PgTransaction};
 use test_support::browser::Browser;
 use test_support::outboxctl::{fail, snapshot};
+use test_support::sql::run_with;
 use test_support::things::run;
 use test_support::ui_server::{TOKEN, UiServer, WITH_CHANGES};
-use test_support::{await_count, await_rows};
+use test_support::{assert_contains, await_count, await_rows};
 use uuid::Uuid;
 
-use crate::support::{assert_contains, load_page};
+use crate::support::load_page;
 use crate::ui_support::{insert_dead_letters, insert_parked, ledger};
 
 const DEAD_LETTERS: &str = "SELECT count(*) FROM dead_letters";
@@ -20,7 +21,7 @@ async fn lock_aggregate(db: &PgPool, key: &str) -> PgTransaction<'static> {
     let mut tx = db.begin().await.unwrap();
     let lock = "INSERT INTO inbox_sequences (consumer, source, aggregate_type, aggregate_id, last_sequence)
                 SELECT 'ledger', source, 'thing', $1, 0 FROM outbox_source";
-    sqlx::query(lock).bind(key).execute(&mut *tx).await.unwrap();
+    run_with(&mut *tx, lock, key).await;
     tx
 }
 
@@ -215,10 +216,7 @@ async fn failed_events_are_requeued_by_the_filter_of_their_list() {
     let ui = UiServer::start(&ctl, &WITH_CHANGES).await;
     let list = load_page(&ui, "/events?error=refused").await;
     assert!(list.contains("Requeue all…"), "{list}");
-    assert!(
-        list.contains(r#"type="hidden" name="error" value="refused""#),
-        "{list}"
-    );
+    assert_contains(&list, &[r#"type="hidden" name="error" value="refused""#]);
 
     let job = ui
         .preview("service=things&repair=requeue&error=refused")

@@ -1,10 +1,11 @@
 //! Events that wait for a handler or for an earlier event, in the CLI and in the web UI.
 
+use test_support::assert_contains;
 use test_support::outboxctl::{Ctl, snapshot};
 use test_support::things::{TestOutbox, run};
 use test_support::ui_server::{UiServer, WITH_CHANGES};
 
-use crate::support::{assert_contains, load_page};
+use crate::support::load_page;
 use crate::ui_support::{insert_dead_letters, insert_parked, ledger};
 
 const REASON: &str = "no running release handles GiftWrapped in version 1";
@@ -45,7 +46,7 @@ async fn messages_of_another_releases_filter_ask_for_that_filter_and_not_for_a_h
     let wider = "UPDATE parked_events SET event_type = 'subject crm.>' WHERE reason = 'ready'";
     run(&outbox.db, wider).await;
 
-    let advice = "deploy a release with this subject filter, or retire the filter: outboxctl ignore 'subject crm.>'";
+    let advice = "deploy a release with this subject filter, or retire the filter with the database of things: outboxctl ignore 'subject crm.>'";
     ctl.await_problem(advice).await;
 }
 
@@ -182,10 +183,7 @@ async fn a_command_for_another_service_says_which_database_it_needs() {
             ),
         ] {
             let output = ctl.run(&command).await;
-            assert!(
-                output.code == 1 && output.err.contains(advice),
-                "{output:?}"
-            );
+            output.assert_err(1, advice);
         }
     }
     let url = ledger.url();

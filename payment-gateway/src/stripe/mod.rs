@@ -25,12 +25,12 @@ mod status;
 mod webhook;
 
 use std::collections::BTreeSet;
+use std::io;
 
 use async_trait::async_trait;
 use reqwest::StatusCode;
 use reqwest::header::HeaderMap;
 use serde_json::Value;
-use service_kit::StartError;
 use time::OffsetDateTime;
 use uuid::Uuid;
 
@@ -39,7 +39,7 @@ use self::objects::{ApiError, Dispute, Intent};
 use self::search::IntentSearch;
 use self::status::{to_charge, to_charge_and_overpaid};
 use super::client::{Client, Response, send};
-use super::config::{API_KEY_SETTING, URL_SETTING};
+use super::config::{API_KEY_SETTING, URL_SETTING, invalid};
 use super::{
     Charge, ChargePage, ChargeQuery, ChargeRequest, ChargeStatus, Gateway, GatewayConfig,
     GatewayError, ListedCharge, MAX_DISPUTE_TIME, Notification, PreparedCharges, RefundRequest,
@@ -177,7 +177,7 @@ impl Gateway for Stripe {
 
 impl Stripe {
     /// Sends no request. Fails if the API key is missing, or if a setting is malformed.
-    pub fn new(config: &GatewayConfig) -> Result<Self, StartError> {
+    pub fn new(config: &GatewayConfig) -> io::Result<Self> {
         let stripe = Self {
             api: Api {
                 client: Client::new(config)?,
@@ -186,15 +186,12 @@ impl Stripe {
             config: config.clone(),
         };
         if stripe.api.client.api_key.is_none() {
-            return Err(StartError::setting(
-                API_KEY_SETTING,
-                "is required for Stripe",
-            ));
+            return Err(invalid(API_KEY_SETTING, "is required for Stripe"));
         }
         // With a wrong path, every request would get 404. `create` takes a 404 to mean an unknown
         // payment method, so the service would decline every order.
         if stripe.api.client.url.path() != "/" {
-            return Err(StartError::setting(
+            return Err(invalid(
                 URL_SETTING,
                 "must have no path, as in stripe+https://api.stripe.com",
             ));
@@ -246,15 +243,16 @@ impl Stripe {
                 response = send_with(key).await?;
             }
         }
-        match ApiError::of(&response) {
+        let error = ApiError::of(&response);
+        let reason = match &error {
             // A 404 must be about the payment method, because the request refers to no other
             // object.
-            Some(_) if response.status == StatusCode::NOT_FOUND => {
-                rejected("payment_method_invalid")
-            }
-            Some(error) if error.is_about_order() => Err(error.rejected()),
-            _ => parse(&response),
-        }
+            Some(_) if response.status == StatusCode::NOT_FOUND => "payment_method_invalid",
+            Some(error) if error.is_about_order() => error.reason(),
+            _ => return parse(&response),
+        };
+        response.log_refusal();
+        rejected(reason)
     }
 
     /// Confirms the intent, which takes the money. The request needs no idempotency key, because an
@@ -267,6 +265,7 @@ impl Stripe {
         else {
             return self.conclude(parse(&response)?).await;
         };
+        response.log_refusal();
         // Stripe responds with an error both when the card is declined and when the intent was
         // confirmed before. The current status of the intent tells the two cases apart.
         let intent = self.retrieve(id).await?;
@@ -333,7 +332,7 @@ impl Stripe {
         if let Some(error) =
             ApiError::of(&response).filter(|error| error.is_about_request(&response))
         {
-            return Err(error.rejected());
+            return Err(GatewayError::Rejected(response.describe(error.reason())));
         }
         // The response may be the replay of an old response, so the current status comes from
         // reading the intent again.

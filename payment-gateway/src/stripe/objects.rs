@@ -168,11 +168,8 @@ impl ApiError {
             .unwrap_or("declined")
     }
 
-    pub fn rejected(&self) -> GatewayError {
-        GatewayError::Rejected(self.reason().to_owned())
-    }
-
     pub fn in_doubt(&self, response: &Response) -> GatewayError {
-        GatewayError::in_doubt(format!("{}: {}", response.status, self.reason()))
+        let problem = format!("{}: {}", response.status, self.reason());
+        GatewayError::in_doubt(response.describe(problem))
     }
 }

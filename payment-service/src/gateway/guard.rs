@@ -33,6 +33,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::Connect;
+use crate::metrics::WRONG_KEY;
 
 /// How often an instance checks its settings again.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -40,7 +41,7 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// How long an attempt waits for the first check of its settings, which is at most `INTERVAL` away.
 const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The component of `/health/status` that fails while the check has no result.
+/// The component of `/health/status` that fails while a ready instance charges nothing.
 const COMPONENT: &str = "payment gateway";
 
 /// Why the instance does not call its gateway.
@@ -140,30 +141,44 @@ impl Account {
                 && self.gateway.look_up(&made_up).await.err() == Some(GatewayError::WrongKey);
             return (!is_wrong_key).ok_or(Refusal::WrongKey);
         }
-        // A gateway can keep failing for one charge, for example after it has erased that customer.
-        // So we ask for all at once, and the errors count only if they outnumber the missing charges.
+        self.find_any(&history.charges, &made_up).await
+    }
+
+    /// Succeeds if the gateway knows one of `charges`, which proves that this is their account.
+    ///
+    /// Otherwise each answer "no such charge" speaks for another account, and each error for an
+    /// outage. One error alone must not decide, because a gateway can keep failing for one charge, for
+    /// example after it has erased that customer. So the majority decides.
+    async fn find_any(
+        &self,
+        charges: &[KnownCharge],
+        made_up: &ChargeQuery<'_>,
+    ) -> Result<(), Refusal> {
         let look_up = async |charge: &KnownCharge| {
             let query = ChargeQuery::recorded(charge.payment_id, charge.charge_id.as_deref());
-            let answer = self.gateway.look_up(&query).await;
-            (charge.charge_id.is_some(), answer)
+            (
+                charge.charge_id.is_some(),
+                self.gateway.look_up(&query).await,
+            )
         };
-        let mut answers: FuturesUnordered<_> = history.charges.iter().map(look_up).collect();
+        let mut answers: FuturesUnordered<_> = charges.iter().map(look_up).collect();
         let mut missing = 0;
         let mut errors = Vec::new();
         while let Some((must_exist, answer)) = answers.next().await {
             match answer {
                 Ok(Some(_)) => return Ok(()),
-                Ok(None) => missing += usize::from(must_exist),
+                Ok(None) if must_exist => missing += 1,
+                Ok(None) => {}
                 Err(error) => errors.push(error),
             }
         }
-        // If the only charge keeps failing, waiting would never end, and `confirm-move` would wait too.
-        // The answer for a made-up charge then shows that the gateway works, but has no proof. Without
-        // any charge to ask for, that answer is what shows a wrong key.
+        // With so few answers, only a made-up charge can show whether the gateway and the key work.
+        // If the only charge keeps failing, we and `confirm-move` would otherwise wait for ever.
         if errors.len() <= 1 && missing == 0 {
-            match self.gateway.look_up(&made_up).await {
+            match self.gateway.look_up(made_up).await {
                 Ok(_) => missing += 1,
-                Err(error) => errors.extend((error == GatewayError::WrongKey).then_some(error)),
+                Err(GatewayError::WrongKey) => return Err(Refusal::WrongKey),
+                Err(_) => {}
             }
         }
         if errors.contains(&GatewayError::WrongKey) {
@@ -326,11 +341,8 @@ impl Guard {
     fn read_settings(&self) -> Result<Arc<Account>, Refusal> {
         let invalid = |error: StartError| Refusal::Unchecked(error.to_string());
         let mut latest = self.latest();
-        if !self
-            .config
-            .is_unchanged_since(&latest.config)
-            .map_err(invalid)?
-        {
+        let is_unchanged = self.config.is_unchanged_since(&latest.config);
+        if !is_unchanged.map_err(|error| invalid(error.into()))? {
             *latest = Arc::new(Account::new(&self.config, self.connect).map_err(invalid)?);
         }
         Ok(Arc::clone(&latest))
@@ -340,7 +352,7 @@ impl Guard {
         self.latest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the task that keeps the instance unready for as long as its settings are refused.
+    /// Returns the task that checks the settings, and reports them for as long as they are refused.
     pub fn watch(
         self: Arc<Self>,
         state: AppState,
@@ -353,6 +365,7 @@ impl Guard {
     }
 
     async fn report(&self, AppState { db, health, .. }: &AppState) {
+        let mut has_been_accepted = false;
         let mut is_refused = false;
         loop {
             health.set_warning(COMPONENT, self.unchecked().gateway.warning());
@@ -363,11 +376,20 @@ impl Guard {
                         tracing::error!("{refusal}");
                     }
                     is_refused = true;
-                    health.fail(WRONG_SETTINGS, refusal.to_string());
-                    health.recover(COMPONENT);
+                    // A key in a file reaches all running instances at once. If they turned unready,
+                    // nobody would serve reads and webhooks. So only the gauge raises the alert.
+                    if has_been_accepted && matches!(refusal, Refusal::WrongKey) {
+                        metrics::gauge!(WRONG_KEY).set(1.0);
+                        health.fail(COMPONENT, refusal.to_string());
+                    } else {
+                        health.fail(WRONG_SETTINGS, refusal.to_string());
+                        health.recover(COMPONENT);
+                    }
                 }
                 Ok(()) => {
+                    has_been_accepted = true;
                     is_refused = false;
+                    metrics::gauge!(WRONG_KEY).set(0.0);
                     health.recover(WRONG_SETTINGS);
                     health.recover(COMPONENT);
                 }
@@ -376,6 +398,11 @@ impl Guard {
                 Err(refusal @ Refusal::Unanswered(_)) if !is_refused => {
                     health.fail(COMPONENT, refusal.to_string());
                     health.recover(WRONG_SETTINGS);
+                }
+                // The key's file may be empty or unreadable, which stops all charges too.
+                Err(refusal @ Refusal::Unchecked(_)) if has_been_accepted => {
+                    metrics::gauge!(WRONG_KEY).set(1.0);
+                    health.fail(COMPONENT, refusal.to_string());
                 }
                 Err(_) => health.report(COMPONENT, &result),
             }

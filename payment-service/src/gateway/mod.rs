@@ -1,11 +1,11 @@
 //! Connects the service to its provider. `guard` keeps the service from calling the wrong account,
-//! `webhook` receives the provider's notifications, and `monitor` reports money that is stuck.
+//! and `monitor` reports money that is stuck.
 
 pub mod guard;
 pub mod monitor;
-pub mod webhook;
 
-use payment_gateway::{Gateway, GatewayConfig, HttpGateway, SANDBOX, Sandbox};
+use outbox_core::HandlerError;
+use payment_gateway::{Gateway, GatewayConfig, GatewayError, HttpGateway, SANDBOX, Sandbox};
 use service_kit::StartError;
 
 /// Creates the provider that the settings name. It must send no request, so that the service starts
@@ -25,4 +25,13 @@ pub fn connect(config: &GatewayConfig) -> Result<Box<dyn Gateway>, StartError> {
             return Err(StartError::setting("PAYMENT_GATEWAY_URL", problem));
         }
     })
+}
+
+/// Makes the library retry the event. Such retries never make it a dead letter, because the fault lies
+/// with the gateway and not with the event.
+pub fn retry(error: GatewayError) -> HandlerError {
+    match error.retry_after() {
+        Some(delay) => HandlerError::RetryAfter(delay, error.into()),
+        None => HandlerError::Unavailable(error.into()),
+    }
 }

@@ -232,7 +232,7 @@ impl<'a> Audit<'a> {
             }
             if overpaid > 0 {
                 let detail = format!(
-                    "a refund and a lost dispute have returned {overpaid} minor units of {currency} too much for order {order_id}"
+                    "refunds or lost disputes have returned {overpaid} minor units of {currency} too much for order {order_id}"
                 );
                 self.add("charge_returned_twice", payment_id, detail);
             }

@@ -219,11 +219,7 @@ async fn intents_share_a_commit_and_a_second_event_fails_alone() {
 async fn a_group_tells_each_event_whether_it_is_a_repeat() {
     let db = database().await;
     sandbox_settlement(&db).await;
-    let intents = three_orders().map(|event| NewIntent {
-        envelope: event.envelope,
-        order: event.data,
-        fingerprint: SANDBOX.to_owned(),
-    });
+    let intents = three_orders().map(|event| NewIntent::of(&event, SANDBOX));
     charge_intent::insert(&db, &intents[1..2]).await.unwrap();
 
     let rows = charge_intent::insert(&db, &intents).await.unwrap();

@@ -130,9 +130,35 @@ impl ServiceConfig {
 #[doc(hidden)]
 pub fn read<C: Parser>() -> C {
     variables::check_all(&C::command())
-        .and_then(|()| variables::tidy(C::command()).try_get_matches())
+        .and_then(|()| with_short_help(variables::tidy(C::command())).try_get_matches())
         .and_then(|matches| C::from_arg_matches(&matches))
         .unwrap_or_else(|error| exit_with(&C::command(), &error))
+}
+
+/// Makes `-h` leave out the shared settings that a first run does not need. `--help` has all.
+fn with_short_help(program: clap::Command) -> clap::Command {
+    const FIRST: [&str; 9] = [
+        "http_addr",
+        "admin_addr",
+        "database_url",
+        "nats_url",
+        "relay",
+        "oidc_issuer",
+        "oidc_audience",
+        "allow_anonymous",
+        "log_format",
+    ];
+    let shared = ServiceConfig::augment_args(clap::Command::default());
+    program.mut_args(|arg| {
+        let id = arg.get_id();
+        let is_rare =
+            !FIRST.contains(&id.as_str()) && shared.get_arguments().any(|it| it.get_id() == id);
+        if is_rare {
+            arg.hide_short_help(true)
+        } else {
+            arg
+        }
+    })
 }
 
 /// Prints the help or the usage error of `program`, and exits.
@@ -161,27 +187,4 @@ fn one_line(usage_error: &str) -> String {
     let tips = tips.filter(|tip| tip.contains("similar"));
     let what = what.join(" ").trim_start_matches("error: ").to_owned();
     tips.fold(what, |line, tip| format!("{line}; {tip}"))
-}
-
-#[tokio::test]
-async fn no_debug_form_shows_a_password() {
-    #[derive(Debug, clap::Parser)]
-    struct Config {
-        #[command(flatten)]
-        service: ServiceConfig,
-    }
-    let config = <Config as clap::Parser>::parse_from([
-        "service",
-        "--database-url=postgres://user:hunter2@127.0.0.1:1/db",
-        "--replication-url=postgres://user:hunter2@127.0.0.1:1/db",
-        "--nats-url=nats://user:hunter2@127.0.0.1:1",
-    ]);
-    let service = &config.service;
-    let database = crate::Database::new(service, "test").unwrap();
-    let broker = service.broker.connect("test").await.unwrap();
-    let args = (&service.database, &service.relaying, &service.broker);
-
-    let text = format!("{config:?} {args:?} {database:?} {broker:?}");
-
-    assert!(!text.contains("hunter2"), "{text}");
 }

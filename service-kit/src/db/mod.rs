@@ -1,7 +1,6 @@
 //! PostgreSQL connections, pools and migrations.
 
 pub(crate) mod advice;
-pub mod command;
 pub mod connection;
 pub mod migrate;
 pub mod pool;

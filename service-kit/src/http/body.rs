@@ -7,7 +7,6 @@ use axum::body::Bytes;
 use axum::extract::{DefaultBodyLimit, FromRequest, Request};
 use axum::http::{HeaderMap, StatusCode, header};
 use garde::Validate;
-use mime::Mime;
 use serde::de::DeserializeOwned;
 use serde_json::Deserializer;
 use serde_json::value::RawValue;
@@ -59,8 +58,8 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// `#[serde(flatten)]`, `#[serde(tag)]` or `#[serde(untagged)]`, where serde hides the fields from
 /// this extractor. Within an enum, serde also accepts an array in place of a struct.
 ///
-/// The other rejections are 415 for another content type, charset or encoding, 413 for more than
-/// 64 KiB, 408 if the client does not finish the body, and 400 if the body is not JSON or has an
+/// The other rejections are 415 for another content type or encoding, 413 for more than 64 KiB,
+/// 408 if the client does not finish the body, and 400 if the body is not JSON in UTF-8 or has an
 /// object with two fields of one name.
 #[derive(Debug)]
 pub struct JsonBody<T>(pub T);
@@ -81,14 +80,18 @@ impl<T: DeserializeOwned + Validate<Context = ()>, S: Sync> FromRequest<S> for J
 #[derive(Debug)]
 pub struct RawBody(pub Bytes);
 
-impl<S: Sync> FromRequest<S> for RawBody {
-    type Rejection = Problem;
-
-    async fn from_request(mut request: Request, _state: &S) -> Result<Self, Problem> {
-        if asks_to_send_too_much(request.headers()) {
+impl RawBody {
+    /// Reads a body with another limit than 64 KiB. Every connection may hold a body, so limit how
+    /// many of your requests read a large one at once.
+    pub async fn up_to(max_kib: usize, mut request: Request) -> Result<Self, Problem> {
+        let too_large = || {
+            let detail = format!("the body is larger than {max_kib} KiB");
+            Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail)
+        };
+        if asks_to_send_more_than(max_kib * 1024, request.headers()) {
             return Err(too_large());
         }
-        DefaultBodyLimit::max(MAX_BODY_BYTES).apply(&mut request);
+        DefaultBodyLimit::max(max_kib * 1024).apply(&mut request);
         match tokio::time::timeout(BODY_TIMEOUT, Bytes::from_request(request, &())).await {
             Ok(Ok(body)) => Ok(Self(body)),
             Ok(Err(error)) if error.status() == StatusCode::PAYLOAD_TOO_LARGE => Err(too_large()),
@@ -101,21 +104,22 @@ impl<S: Sync> FromRequest<S> for RawBody {
     }
 }
 
+impl<S: Sync> FromRequest<S> for RawBody {
+    type Rejection = Problem;
+
+    async fn from_request(request: Request, _state: &S) -> Result<Self, Problem> {
+        Self::up_to(MAX_BODY_BYTES / 1024, request).await
+    }
+}
+
 /// A client that sends `Expect: 100-continue` waits before it uploads, and the first read of the
 /// body would tell it to go ahead. Any other client is sending already, and is more likely to get
 /// its response if the service reads up to the limit before it hangs up.
-fn asks_to_send_too_much(headers: &HeaderMap) -> bool {
+fn asks_to_send_more_than(max_bytes: usize, headers: &HeaderMap) -> bool {
     let length = headers
         .get(header::CONTENT_LENGTH)
         .and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
-    headers.contains_key(header::EXPECT) && length > Some(MAX_BODY_BYTES as u64)
-}
-
-fn too_large() -> Problem {
-    Problem::new(
-        StatusCode::PAYLOAD_TOO_LARGE,
-        "the body is larger than 64 KiB",
-    )
+    headers.contains_key(header::EXPECT) && length > Some(max_bytes as u64)
 }
 
 async fn read_json(request: Request) -> Result<Box<RawValue>, Problem> {
@@ -133,22 +137,13 @@ async fn read_json(request: Request) -> Result<Box<RawValue>, Problem> {
     }
 }
 
-/// Requires uncompressed JSON in UTF-8.
+/// Requires uncompressed JSON. JSON has no parameters, so the bytes decide about the charset.
 fn check_headers(headers: &HeaderMap) -> Result<(), Problem> {
     let content_type = single(headers, &header::CONTENT_TYPE)?.unwrap_or_default();
     let unsupported = |detail| Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, detail);
-    // RFC 9110 allows a space before a semicolon, and the parser does not.
-    let media_type = content_type.replace(" ;", ";").parse::<Mime>().ok();
-    let Some(media_type) =
-        media_type.filter(|media_type| media_type.essence_str() == "application/json")
-    else {
+    let media_type = content_type.split(';').next().unwrap_or_default();
+    if !media_type.trim().eq_ignore_ascii_case("application/json") {
         return Err(unsupported("the body must be application/json"));
-    };
-    if media_type
-        .get_param(mime::CHARSET)
-        .is_some_and(|charset| charset != "utf-8" && charset != "utf8")
-    {
-        return Err(unsupported("the charset of the body must be UTF-8"));
     }
     let mut encodings = headers.get_all(header::CONTENT_ENCODING).iter();
     if encodings.any(|encoding| !encoding.as_bytes().eq_ignore_ascii_case(b"identity")) {

@@ -9,6 +9,7 @@ mod incoming;
 pub(crate) mod load_shed;
 pub(crate) mod middleware;
 mod objects_only;
+mod observe;
 mod openapi;
 pub(crate) mod probe;
 mod problem;

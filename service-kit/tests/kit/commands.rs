@@ -1,19 +1,15 @@
 //! The commands `migrate` and `health`, which every service has.
 
 use test_support::processes::{await_listening, run_to_end, text};
+use test_support::requests::try_send;
 use test_support::things::WAIT_TIMEOUT;
-use test_support::{Nats, Postgres, Service, TEMPLATE, eventually, free_port, http_client};
+use test_support::{Nats, Service, TEMPLATE, eventually, free_port, http_client, new_database};
 
 use crate::start_template;
 
 #[tokio::test]
 async fn migrations_may_be_left_to_another_role() {
-    let database = Postgres::shared()
-        .await
-        .unwrap()
-        .create_database("migrated")
-        .await
-        .unwrap();
+    let database = new_database("migrated").await.unwrap();
     let broker = format!("nats://127.0.0.1:{}", free_port());
     let settings = [
         ("DATABASE_URL", database.as_str()),
@@ -26,17 +22,12 @@ async fn migrations_may_be_left_to_another_role() {
     let ready = service.admin_url("/health/status");
     eventually(
         WAIT_TIMEOUT,
-        "it says that it has not started, and why",
-        async || {
-            let ready = http
-                .get(&ready)
-                .send()
-                .await
-                .map_err(|error| error.to_string())?
-                .text()
-                .await
-                .unwrap();
-            (ready.contains("has not run") && ready.contains("start")).ok_or(ready)
+        "it says why it has not started",
+        async || match try_send(http.get(&ready)).await {
+            Ok(ready) if ready.body.contains("has not run") && ready.body.contains("start") => {
+                Ok(())
+            }
+            other => Err(other),
         },
     )
     .await;

@@ -3,12 +3,13 @@
 use outbox_core::db::write_source;
 use sqlx::{Connection, PgConnection, PgPool};
 use test_support::outboxctl::Ctl;
-use test_support::processes::{assert_startup_error, start_without_broker};
-use test_support::rows::{insert_processed, run};
-use test_support::things::{TestOutbox, WAIT_TIMEOUT};
-use test_support::{
-    Nats, Postgres, Service, TEMPLATE, await_rows, eventually, http_client, new_database,
+use test_support::processes::{
+    assert_startup_error, await_log_line, get_admin, start_without_broker,
 };
+use test_support::rows::{insert_processed, run};
+use test_support::sql::{query_value, query_values};
+use test_support::things::TestOutbox;
+use test_support::{Nats, Postgres, Service, TEMPLATE, assert_contains, await_rows, new_database};
 use uuid::Uuid;
 
 async fn start_on(database: &str, nats: &Nats) -> Service {
@@ -60,10 +61,7 @@ async fn an_outbox_of_another_service_is_refused_and_stays_as_it_is() {
     );
     let tables = "SELECT to_regclass('parcels') IS NULL";
     assert!(
-        sqlx::query_scalar::<_, bool>(tables)
-            .fetch_one(&outbox.db)
-            .await
-            .unwrap(),
+        query_value::<bool>(&outbox.db, tables).await,
         "it created no table"
     );
 }
@@ -99,17 +97,10 @@ async fn a_table_of_the_application_with_a_name_of_the_library_is_refused_before
     let other = PgPool::connect(&new_database("other").await.unwrap())
         .await
         .unwrap();
-    for name in sqlx::query_scalar::<_, String>(names)
-        .fetch_all(&db)
-        .await
-        .unwrap()
-    {
+    for name in query_values::<String>(&db, names).await {
         run(&other, &format!("CREATE TABLE {name} ()")).await;
         let error = outbox_core::migrate(&other).await.unwrap_err().to_string();
-        assert!(
-            error.contains(&format!("needs the name {name} ")),
-            "{error}"
-        );
+        assert_contains(&error, &[&format!("needs the name {name} ")]);
         run(&other, &format!("DROP TABLE {name}")).await;
     }
 }
@@ -145,26 +136,12 @@ async fn a_row_the_database_refuses_to_remove_is_logged_and_measured() {
     let refuse = "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS
                       'BEGIN RAISE EXCEPTION ''no row may be deleted here''; END';
                   CREATE TRIGGER refuse BEFORE DELETE ON processed_events FOR EACH ROW EXECUTE FUNCTION refuse()";
-    sqlx::raw_sql(refuse).execute(&mut db).await.unwrap();
+    run(&mut db, refuse).await;
     insert_processed(&mut db, 1, "23 days").await;
     service.restart().await.unwrap();
 
-    eventually(WAIT_TIMEOUT, "the log says so", async || {
-        let log = service.log();
-        let is_logged = log
-            .lines()
-            .any(|l| l.contains("retention fails") && l.contains("no row may be deleted here"));
-        if is_logged { Ok(()) } else { Err(log) }
-    })
-    .await;
-    let page = http_client()
-        .get(service.admin_url("/metrics"))
-        .send()
-        .await
-        .unwrap()
-        .text()
-        .await
-        .unwrap();
+    await_log_line(&service, &["retention fails", "no row may be deleted here"]).await;
+    let page = get_admin(&service, "/metrics").await.body;
     let lag = page
         .lines()
         .find_map(|line| line.strip_prefix("retention_lag_seconds{table=\"processed_events\"} "));

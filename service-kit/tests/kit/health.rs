@@ -3,13 +3,11 @@
 use std::time::{Duration, Instant};
 
 use sqlx::PgPool;
-use test_support::processes::await_unhealthy;
+use test_support::processes::{await_unhealthy, get_admin};
 use test_support::requests::{send, try_send};
 use test_support::rows::run;
 use test_support::things::WAIT_TIMEOUT;
-use test_support::{
-    Nats, Postgres, Proxy, Service, TEMPLATE, eventually, http_client, new_database,
-};
+use test_support::{Nats, Proxy, Service, TEMPLATE, eventually, http_client, new_database};
 use uuid::Uuid;
 
 /// Scrapes until the gauge has this value. A scrape counts only if it takes less than the two seconds
@@ -40,7 +38,7 @@ async fn a_service_exports_its_readiness_while_its_database_hangs_and_a_relay_ex
 
     let relay = Service::start("outbox-relay", &settings).await.unwrap();
     relay.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
-    let page = send(http_client().get(relay.admin_url("/metrics"))).await;
+    let page = get_admin(&relay, "/metrics").await;
     assert!(!page.body.contains("process_ready"), "{page:?}");
 }
 
@@ -76,12 +74,7 @@ async fn a_release_that_cannot_write_is_never_ready() {
 #[tokio::test]
 #[ignore = "long drill"]
 async fn a_new_service_is_unready_while_requests_fail_and_not_after_one_failure() {
-    let database = Postgres::shared()
-        .await
-        .unwrap()
-        .create_database("parcels")
-        .await
-        .unwrap();
+    let database = new_database("parcels").await.unwrap();
     let settings = [
         ("DATABASE_URL", &*database),
         ("NATS_URL", Nats::shared().await.unwrap().url()),
@@ -100,7 +93,7 @@ async fn a_new_service_is_unready_while_requests_fail_and_not_after_one_failure(
     // Readiness shows a failure that has lasted for three seconds.
     let refused = Instant::now();
     while refused.elapsed() < Duration::from_secs(5) {
-        let health = send(http_client().get(service.admin_url("/health/status"))).await;
+        let health = get_admin(&service, "/health/status").await;
         assert_eq!(health.status, 200, "{health:?}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

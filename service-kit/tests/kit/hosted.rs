@@ -7,12 +7,14 @@ use axum::body::Bytes;
 use axum::http::StatusCode;
 use axum::routing::post;
 use test_support::issuer::Issuer;
-use test_support::processes::{UNREACHABLE_DATABASE, await_unhealthy, startup_error};
+use test_support::processes::{
+    UNREACHABLE_DATABASE, await_log_line, await_unhealthy, startup_error,
+};
 use test_support::things::WAIT_TIMEOUT;
 use test_support::{FakeServer, Nats, Service, TEMPLATE, eventually, free_port, http_client};
 
 use crate::issuer::start_with_issuer;
-use crate::{await_log_line, put_parcel, start_template};
+use crate::{put_parcel, start_template};
 
 /// Starts a service that exports its spans at once, and makes one span.
 async fn export_to(nats: &Nats, endpoint: &str) -> Service {
@@ -32,7 +34,7 @@ async fn export_to(nats: &Nats, endpoint: &str) -> Service {
 async fn a_trace_receiver_that_is_down_is_logged() {
     let nats = Nats::start().await.unwrap();
     let service = export_to(&nats, &format!("http://127.0.0.1:{}", free_port())).await;
-    await_log_line(&service, "the trace receiver takes no spans").await;
+    await_log_line(&service, &["the trace receiver takes no spans"]).await;
 }
 
 #[tokio::test]
@@ -50,7 +52,7 @@ async fn spans_have_the_configured_name_and_their_refusal_is_logged() {
     let nats = Nats::start().await.unwrap();
     let service = export_to(&nats, &endpoint).await;
 
-    let line = await_log_line(&service, "the trace receiver takes no spans").await;
+    let line = await_log_line(&service, &["the trace receiver takes no spans"]).await;
     assert!(line.contains("401"), "{line}");
     let spans = received.lock().unwrap();
     assert!(String::from_utf8_lossy(&spans).contains("parcels-in-staging"));
@@ -143,7 +145,7 @@ async fn an_account_that_requires_a_stream_size_names_the_setting() {
     let config = format!("no_auth_user: shop\naccounts {{ SHOP {{ {account} }} }}");
     let nats = Nats::start_with(&config).await.unwrap();
     let service = start_template(&nats, &[]).await;
-    await_log_line(&service, "set STREAM_MAX_BYTES").await;
+    await_log_line(&service, &["set STREAM_MAX_BYTES"]).await;
 }
 
 #[tokio::test]
@@ -152,7 +154,7 @@ async fn a_broker_that_cannot_be_reached_is_logged_with_its_address_and_without_
         let url = format!("nats://shop:hunter2@{address}");
         let settings = [UNREACHABLE_DATABASE, ("NATS_URL", &url)];
         let service = Service::start(TEMPLATE, &settings).await.unwrap();
-        let line = await_log_line(&service, "the broker cannot be reached").await;
+        let line = await_log_line(&service, &["the broker cannot be reached"]).await;
         assert!(line.contains(address), "{line}");
         assert!(
             !line.contains("shop") && !line.contains("hunter2"),

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 use test_support::issuer::Issuer;
-use test_support::processes::await_unhealthy;
+use test_support::processes::{await_readiness, await_reason, await_unhealthy};
 use test_support::requests::send;
 use test_support::things::WAIT_TIMEOUT;
 use test_support::{Nats, Service, eventually, http_client};
@@ -31,11 +31,7 @@ async fn a_service_is_unready_until_it_has_keys_and_its_other_tasks_run_meanwhil
 
     for (keys, cause) in [(None, "Bad Gateway"), (Some(Vec::new()), "is empty")] {
         issuer.list(keys);
-        eventually(WAIT_TIMEOUT, cause, async || {
-            let status = send(get("/health/status")).await.body;
-            status.contains(cause).ok_or(status)
-        })
-        .await;
+        await_reason(&service, cause).await;
         let ready = send(get("/health/ready")).await;
         assert_eq!(ready.status, 503, "{ready:?}");
         assert!(ready.body.contains(issuer.url()), "{ready:?}");
@@ -69,11 +65,7 @@ async fn a_later_outage_of_the_issuer_leaves_the_service_ready() {
     await_unhealthy(&service, "OIDC issuer").await;
 
     // A slow database can fail one check, but the issuer stays down, and so would fail them all.
-    eventually(WAIT_TIMEOUT, "the service is ready", async || {
-        let ready = send(http_client().get(service.admin_url("/health/ready"))).await;
-        (ready.status == 200).ok_or(ready)
-    })
-    .await;
+    await_readiness(&service, 200, "").await;
     assert_eq!(put_status(&service, &issuer.token(None, 0)).await, 201);
 }
 

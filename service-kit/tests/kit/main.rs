@@ -25,8 +25,9 @@ mod streams;
 
 use rustix::process::Signal;
 use serde_json::json;
+use test_support::processes::await_log_line;
 use test_support::things::WAIT_TIMEOUT;
-use test_support::{Nats, RequestBuilder, Service, TEMPLATE, eventually, new_database_of};
+use test_support::{Nats, RequestBuilder, Service, TEMPLATE, new_database_of};
 use uuid::Uuid;
 
 /// The two kinds of program that service-kit runs: a service, and a relay on its own.
@@ -58,15 +59,6 @@ async fn start(program: &str, nats: &Nats, settings: &[(&str, &str)]) -> Service
         .unwrap()
 }
 
-async fn await_log_line(service: &Service, part: &str) -> String {
-    eventually(WAIT_TIMEOUT, part, async || {
-        let log = service.log();
-        let line = log.lines().find(|line| line.contains(part));
-        line.map(str::to_owned).ok_or(service.log_tail())
-    })
-    .await
-}
-
 /// Tells a service to stop, and returns all that it has logged until then. Use this to count lines,
 /// because a line can still be in the log's queue after the response to its request.
 ///
@@ -74,7 +66,7 @@ async fn await_log_line(service: &Service, part: &str) -> String {
 /// that queue.
 async fn stop_and_read_log(service: &Service) -> String {
     service.signal(Signal::TERM).await.unwrap();
-    await_log_line(service, "the process stops").await;
+    await_log_line(service, &["the process stops"]).await;
     service.log()
 }
 

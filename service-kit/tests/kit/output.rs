@@ -9,7 +9,7 @@ use service_kit::telemetry::metrics;
 use test_support::requests::send;
 use test_support::things::WAIT_TIMEOUT;
 use test_support::{
-    Postgres, TEMPLATE, eventually, free_port, http_client, isolated_command, program,
+    TEMPLATE, eventually, free_port, http_client, isolated_command, new_database, program,
 };
 use tokio::process::{Child, Command};
 
@@ -53,12 +53,7 @@ impl LoggingService {
         settings: &[(&str, &str)],
         output: impl Into<Stdio>,
     ) -> Self {
-        let database = Postgres::shared()
-            .await
-            .unwrap()
-            .create_database("loud")
-            .await
-            .unwrap();
+        let database = new_database("loud").await.unwrap();
         let address = || format!("127.0.0.1:{}", free_port());
         let http = address();
         let admin = address();
@@ -76,15 +71,8 @@ impl LoggingService {
         };
         let ready_url = format!("http://{admin}/health/ready");
         eventually(WAIT_TIMEOUT, "the service takes requests", async || {
-            let response = http_client()
-                .get(&ready_url)
-                .send()
-                .await
-                .map_err(|error| error.to_string())?;
-            response
-                .status()
-                .is_success()
-                .ok_or(response.status().to_string())
+            let response = http_client().get(&ready_url).send().await?;
+            response.error_for_status()
         })
         .await;
         service

@@ -8,10 +8,9 @@ use futures::future::select_all;
 use serde_json::json;
 use test_support::browser::Browser;
 use test_support::issuer::Issuer;
-use test_support::processes::{UNREACHABLE_DATABASE, await_unhealthy};
+use test_support::processes::{UNREACHABLE_DATABASE, await_unhealthy, get_admin};
 use test_support::requests::send;
-use test_support::things::WAIT_TIMEOUT;
-use test_support::{RequestBuilder, Service, eventually, http_client};
+use test_support::{RequestBuilder, Service, await_eq, http_client};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
@@ -169,7 +168,7 @@ async fn only_a_5xx_is_counted_as_a_server_error() {
     for path in ["/fails", "/greeting", "/unknown"] {
         send(get(&service, path)).await;
     }
-    let page = send(http_client().get(service.admin_url("/metrics"))).await;
+    let page = get_admin(&service, "/metrics").await;
     for expected in [
         r#"http_responses_total{outcome="server_error"} 1"#,
         r#"http_responses_total{outcome="other"} 2"#,
@@ -194,11 +193,8 @@ async fn reads_that_wait_without_the_database_keep_no_other_read_waiting() {
     let mut waiting: JoinSet<_> = (0..20)
         .map(|_| http.get(service.url("/rates")).send())
         .collect();
-    eventually(WAIT_TIMEOUT, "all requests reach the route", async || {
-        let arrived = service.log().matches("asking the bank").count();
-        (arrived == 20).ok_or(arrived)
-    })
-    .await;
+    let arrived = async || service.log().matches("asking the bank").count();
+    await_eq("all requests reach the route", 20, arrived).await;
 
     assert_eq!(send(get(&service, "/notes/1")).await.status, 200);
     let ended = waiting.try_join_next();

@@ -6,11 +6,12 @@ use futures::future::join_all;
 use outbox_core::Envelope;
 use serde_json::{Value, json};
 use test_support::collector::{Collector, Span};
+use test_support::processes::await_log_line;
 use test_support::requests::{send, send_repeating_503};
 use test_support::things::{WAIT_TIMEOUT, messages};
 use test_support::{Nats, Service, eventually, http_client};
 
-use crate::{await_log_line, start_notes};
+use crate::start_notes;
 
 /// Enough for some events to share a transaction.
 const NOTE_COUNT: usize = 20;
@@ -100,7 +101,7 @@ async fn each_line_has_its_own_ids_and_no_other_attribute_even_if_only_warnings_
         }
         assert_eq!(line, expected);
     }
-    let ours = await_log_line(&service, "the handler failed").await;
+    let ours = await_log_line(&service, &["the handler failed"]).await;
     assert_eq!(ours.matches("correlation_id").count(), 1, "{ours}");
 }
 
@@ -113,7 +114,7 @@ async fn a_line_ends_with_its_ids_in_both_formats_and_a_client_cannot_forge_a_fi
         let (service, _nats) = start_notes(&[("LOG_FORMAT", format)]).await;
         let read = http_client().get(service.url("/notes/7"));
         send(read.header("x-request-id", "a\"b")).await;
-        let line = await_log_line(&service, "working").await;
+        let line = await_log_line(&service, &["working"]).await;
         assert!(line.ends_with(ending), "{line}");
     }
 }
@@ -160,7 +161,7 @@ async fn a_line_whose_fields_make_a_span_is_not_exported_and_marks_no_span() {
     collector.await_span("total", |_| true).await;
     assert!(!collector.raw_text().contains("alice@shop.example"));
     assert_eq!(request.error(), None);
-    await_log_line(&service, "priced late").await;
+    await_log_line(&service, &["priced late"]).await;
 }
 
 #[tokio::test]
@@ -253,7 +254,7 @@ async fn a_subscriber_of_the_program_gets_the_ids_and_causes_one_warning() {
         .await;
         let read = http_client().get(service.url("/notes/7"));
         send(read.header("x-request-id", "request-7")).await;
-        let line = await_log_line(&service, "working").await;
+        let line = await_log_line(&service, &["working"]).await;
         assert!(
             line.contains("request-7") && !line.contains("otel"),
             "{line}"

@@ -1,12 +1,13 @@
 //! A panic is printed, reaches the application's own hook, and stops no other request.
 
+use test_support::processes::await_log_line;
 use test_support::requests::send;
 use test_support::things::WAIT_TIMEOUT;
-use test_support::{eventually, http_client};
+use test_support::{await_eq, http_client};
 use tokio::task::JoinSet;
 
 use crate::output::LoggingService;
-use crate::{NOTES, await_log_line, start_notes};
+use crate::{NOTES, start_notes};
 
 /// Many more than the service has threads.
 const PANICS: usize = 20;
@@ -19,7 +20,7 @@ async fn a_panic_is_printed_and_reaches_the_hook_of_the_application() {
         let http = http_client();
         send(http.post(&url).body("a bug")).await.problem(500);
 
-        await_log_line(&service, "panicked at").await;
+        await_log_line(&service, &["panicked at"]).await;
         assert_eq!(send(http.get(&url)).await.body, reported);
     }
 }
@@ -69,9 +70,6 @@ async fn a_hook_of_the_application_that_an_unread_log_blocks_stops_no_other_requ
         .map(|_| http.post(&url).body(long_message()).send())
         .collect();
 
-    eventually(WAIT_TIMEOUT, "all panics are reported", async || {
-        let reported = send(http.get(&url)).await.body;
-        (reported == PANICS.to_string()).ok_or(reported)
-    })
-    .await;
+    let reported = async || send(http.get(&url)).await.body;
+    await_eq("all panics are reported", PANICS.to_string(), reported).await;
 }

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use sqlx::PgPool;
 use test_support::processes::{
-    UNREACHABLE_DATABASE, run_to_end, start_without_broker, startup_error, text,
+    UNREACHABLE_DATABASE, await_log_line, run_to_end, start_without_broker, startup_error, text,
 };
 use test_support::requests::{connect, send};
 use test_support::things::WAIT_TIMEOUT;
 use test_support::{
-    Nats, Service, TEMPLATE, eventually, free_port, http_client, new_database, private_folder,
+    Nats, Service, TEMPLATE, assert_contains, free_port, http_client, new_database, private_folder,
     program,
 };
 use tokio::io::AsyncReadExt;
@@ -170,13 +170,7 @@ async fn an_empty_variable_counts_as_unset() {
         "HTTP_IDLE_TIMEOUT",
     ];
     let (service, _) = start_without_broker(TEMPLATE, &empty.map(|name| (name, ""))).await;
-    eventually(WAIT_TIMEOUT, "warnings are logged", async || {
-        service
-            .log()
-            .contains("OIDC_ISSUER is not set")
-            .ok_or(service.log_tail())
-    })
-    .await;
+    await_log_line(&service, &["OIDC_ISSUER is not set"]).await;
 }
 
 #[tokio::test]
@@ -191,10 +185,7 @@ async fn a_line_end_after_a_setting_that_is_no_text_is_refused_by_name() {
         ] {
             let collector = ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:1");
             let line = startup_error(name, &[UNREACHABLE_DATABASE, collector, setting]).await;
-            assert!(
-                line.contains(&format!("{variable}: has a newline")),
-                "{line}"
-            );
+            assert_contains(&line, &[&format!("{variable}: has a newline")]);
         }
     }
     let settings = [UNREACHABLE_DATABASE, ("DATABASE_POOL", "10\n")];

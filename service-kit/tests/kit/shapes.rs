@@ -15,6 +15,8 @@ use service_kit::config::{RelaySetting, ServiceConfig};
 use service_kit::http::Problem;
 use service_kit::{AppState, Service};
 use test_support::issuer::Issuer;
+use test_support::requests::try_send;
+use test_support::sql::query_values;
 use test_support::{Nats, eventually, free_port, http_client, new_database};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use utoipa_axum::router::OpenApiRouter;
@@ -122,19 +124,14 @@ async fn config_with(nats: &Nats, http: &str, more: &[String]) -> (ServiceConfig
 
 async fn wait_until_ready(admin: &str) {
     let http = http_client();
-    eventually(WAIT_TIMEOUT, "the service is ready", async || {
-        let ready = http
-            .get(format!("{admin}/health/status"))
-            .send()
-            .await
-            .map_err(|error| error.to_string())?;
-        let status = ready.status();
-        if status.is_success() {
-            Ok(())
-        } else {
-            Err(ready.text().await.unwrap_or_default())
-        }
-    })
+    eventually(
+        WAIT_TIMEOUT,
+        "the service is ready",
+        async || match try_send(http.get(format!("{admin}/health/status"))).await {
+            Ok(health) if health.status == 200 => Ok(()),
+            other => Err(other),
+        },
+    )
     .await;
 }
 
@@ -259,7 +256,7 @@ struct PlannerSettings(UnboundedSender<Vec<String>>);
 impl PlannerSettings {
     async fn report(&self, tx: &mut Transaction) {
         let sql = "SELECT name FROM pg_settings WHERE category LIKE 'Query Tuning%' AND source = 'session'";
-        let changed = sqlx::query_scalar(sql).fetch_all(&mut **tx).await.unwrap();
+        let changed = query_values(&mut **tx, sql).await;
         self.0.send(changed).unwrap();
     }
 }

@@ -8,8 +8,9 @@ use test_support::processes::{
     FAST_EXIT_TIMEOUT, UNREACHABLE_DATABASE, await_unhealthy, start_without_broker, time_to_exit,
 };
 use test_support::requests::{connect, raw_request, read_response, send};
+use test_support::sql::run;
 use test_support::things::WAIT_TIMEOUT;
-use test_support::{Service, TEMPLATE, eventually, free_port, http_client};
+use test_support::{Service, TEMPLATE, await_eq, eventually, free_port, http_client};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::{PROGRAMS, new_parcel_path, put_parcel};
@@ -91,38 +92,22 @@ async fn a_running_request_completes_after_the_stop_signal() {
     // While this lock is held, the request waits in the middle of its transaction.
     let mut db = PgConnection::connect(&database).await.unwrap();
     let mut tx = db.begin().await.unwrap();
-    sqlx::query("LOCK parcels").execute(&mut *tx).await.unwrap();
+    run(&mut *tx, "LOCK parcels").await;
     let mut client = connect(service.http_address()).await;
     client.write_all(&raw_put_parcel()).await.unwrap();
     let mut watch = PgConnection::connect(&database).await.unwrap();
-    eventually(WAIT_TIMEOUT, "the request waits for the lock", async || {
-        let waiting = "SELECT count(*) FROM pg_stat_activity
-                       WHERE datname = current_database() AND wait_event_type = 'Lock'";
-        let waiting: i64 = sqlx::query_scalar(waiting)
-            .fetch_one(&mut watch)
-            .await
-            .unwrap();
-        if waiting > 0 { Ok(()) } else { Err(waiting) }
-    })
-    .await;
+    let waiting = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
+    let fetch = async || sqlx::query(waiting).fetch_one(&mut watch).await;
+    eventually(WAIT_TIMEOUT, "the request waits for the lock", fetch).await;
 
     service.signal(Signal::TERM).await.unwrap();
-    eventually(
-        WAIT_TIMEOUT,
-        "the service accepts no new connection",
-        async || {
-            if http_client()
-                .get(service.url("/nowhere"))
-                .send()
-                .await
-                .is_err()
-            {
-                Ok(())
-            } else {
-                Err("still open")
-            }
-        },
-    )
+    await_eq("the service accepts no new connection", true, async || {
+        http_client()
+            .get(service.url("/nowhere"))
+            .send()
+            .await
+            .is_err()
+    })
     .await;
     tx.commit().await.unwrap();
     let response = read_response(&mut client).await;

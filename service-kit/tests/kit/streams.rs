@@ -4,39 +4,28 @@ use std::time::{Duration, Instant};
 
 use async_nats::jetstream::{self, consumer, stream};
 use futures::future::join_all;
+use test_support::processes::{await_log_line, await_reason};
+use test_support::requests::try_send;
 use test_support::things::WAIT_TIMEOUT;
-use test_support::{Nats, Service, TEMPLATE, eventually, http_client};
+use test_support::{Nats, Service, TEMPLATE, await_eq, http_client};
 
 use crate::{LONG_DRAIN, put_parcel, start_template, stop_and_read_log};
 
 /// Waits until `/health/status` fails with a reason that contains `line`, while parcels are taken.
 async fn await_unhealthy_reason(service: &Service, line: &str) {
     let http = http_client();
-    eventually(
-        WAIT_TIMEOUT,
-        &format!("/health/status says: {line}"),
-        async || {
-            let health = http
-                .get(service.admin_url("/health/status"))
-                .send()
-                .await
-                .map_err(|error| error.to_string())?;
-            let status = health.status().as_u16();
-            let text = health.text().await.map_err(|error| error.to_string())?;
-            (status == 503 && text.contains(line)).ok_or(text)
-        },
-    )
-    .await;
+    await_reason(service, line).await;
     // On a new connection, the service first checks whether its outbox lacks an event of the
     // stream.
-    eventually(WAIT_TIMEOUT, "parcels are taken", async || {
-        let response = put_parcel(&http, &service.url(""))
-            .send()
-            .await
-            .map_err(|error| error.to_string())?;
-        (response.status() == 201).ok_or(response.status().to_string())
-    })
-    .await;
+    let put = async || {
+        Some(
+            try_send(put_parcel(&http, &service.url("")))
+                .await
+                .ok()?
+                .status,
+        )
+    };
+    await_eq("parcels are taken", Some(201), put).await;
 }
 
 fn parcels_stream() -> stream::Config {
@@ -65,14 +54,9 @@ async fn nothing_is_published(jetstream: &jetstream::Context) {
 
 async fn the_parcel_is_published(jetstream: &jetstream::Context) {
     let mut stream = jetstream.get_stream("PARCELS").await.unwrap();
-    eventually(
-        WAIT_TIMEOUT,
-        "the parcel is published",
-        async || match stream.info().await.unwrap().state.messages {
-            0 => Err(()),
-            _ => Ok(()),
-        },
-    )
+    await_eq("the parcel is published", false, async || {
+        stream.info().await.unwrap().state.messages == 0
+    })
     .await;
 }
 
@@ -251,14 +235,7 @@ async fn a_deploy_raises_the_streams_age_where_it_may_and_shows_each_other_diffe
         the_parcel_is_published(&jetstream).await;
 
         let cure = format!("nats stream edit PARCELS {flags}");
-        eventually(WAIT_TIMEOUT, &cure, async || {
-            let status = http_client()
-                .get(service.admin_url("/health/status"))
-                .send();
-            let status = status.await.unwrap().text().await.unwrap();
-            status.contains(&cure).ok_or(status)
-        })
-        .await;
+        await_reason(&service, &cure).await;
         let log = stop_and_read_log(&service).await;
         assert_eq!(log.matches(&cure).count(), 1, "{log}");
         let expected = stream::Config {
@@ -293,7 +270,7 @@ async fn only_an_age_that_somebody_has_set_changes_a_stream() {
 
         let service = start_template(&nats, &[("STREAM_MAX_AGE", setting)]).await;
 
-        super::await_log_line(&service, line).await;
+        await_log_line(&service, &[line]).await;
         let max_age = stream.get_info().await.unwrap().config.max_age;
         assert_eq!(max_age, Duration::from_hours(after * 24));
     }
@@ -328,19 +305,15 @@ async fn the_services_own_durable_is_brought_up_to_date() {
     stream.create_consumer(other).await.unwrap();
     let service = start_template(&nats, &[("CONSUMER_ACK_WAIT", "45s")]).await;
     service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
-    eventually(
-        WAIT_TIMEOUT,
-        "the consumer is as it should be",
-        async || {
-            let config = stream.consumer_info(TEMPLATE).await.unwrap().config;
-            let found = (
-                config.ack_wait.as_secs(),
-                config.max_deliver,
-                config.filter_subject,
-                config.headers_only,
-            );
-            (found == (45, -1, "samples.*".to_owned(), false)).ok_or(found)
-        },
-    )
+    let expected = (45, -1, "samples.*".to_owned(), false);
+    await_eq("the consumer is as it should be", expected, async || {
+        let config = stream.consumer_info(TEMPLATE).await.unwrap().config;
+        (
+            config.ack_wait.as_secs(),
+            config.max_deliver,
+            config.filter_subject,
+            config.headers_only,
+        )
+    })
     .await;
 }

@@ -1,5 +1,6 @@
 //! What one order costs at the rates of an ordinary shop, where it shares no batch with another.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use sqlx::{AssertSqlSafe, PgPool};
@@ -16,7 +17,7 @@ pub async fn cost(bench: &mut Bench) -> anyhow::Result<()> {
     // A young connection gets an extra check after each use.
     pair.pay(20, Duration::from_secs(5).min(2 * duration))
         .await?;
-    for rate in [20, 100].map(|rate| bench.rate.min(rate)) {
+    for rate in BTreeSet::from([20, 100].map(|rate| bench.rate.min(rate))) {
         let started_at = Instant::now();
         let (_, unused_before) = unused_cpu_seconds();
         let orders = pair.pay(rate, 2 * duration).await?;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use outbox_core::Broker;
-use outbox_core::admin::Operator;
+use outboxctl::admin::Operator;
 use outboxctl::{Component, Step, Timeline};
 use sqlx::PgPool;
 use test_support::terminal::{BLUE, DIM, GREEN, MAGENTA, PLAIN, YELLOW, print_line};

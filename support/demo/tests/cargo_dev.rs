@@ -12,7 +12,8 @@ use sqlx::PgPool;
 use test_support::browser::Browser;
 use test_support::things::WAIT_TIMEOUT;
 use test_support::{
-    Service, await_count, eventually, http_client, program, services, wait_until, workspace,
+    Service, assert_contains, await_count, eventually, http_client, program, services, wait_until,
+    workspace,
 };
 use tokio::sync::Mutex;
 
@@ -63,10 +64,7 @@ async fn dev_once_shows_results_with_a_taken_port_and_a_crowded_shell() -> anyho
     let results = String::from_utf8(output.stdout)?;
     let progress = String::from_utf8(output.stderr)?;
     assert!(output.status.success(), "{results}{progress}");
-    assert!(
-        progress.contains("port 8080 is taken: order-service uses "),
-        "{progress}"
-    );
+    assert_contains(&progress, &["port 8080 is taken: order-service uses "]);
     for end in ["✓ paid", "✓ declined", "✓ refunded"] {
         assert!(
             results.contains(end),
@@ -143,10 +141,7 @@ async fn dev_mistakes_shows_a_mistake_order_by_order() -> anyhow::Result<()> {
         wrong.len() == 3 && wrong[1].starts_with("  order 3 "),
         "a summary and two orders:\n{results}"
     );
-    assert!(
-        results.contains("With outbox-core: no anomaly"),
-        "{results}"
-    );
+    assert_contains(&results, &["With outbox-core: no anomaly"]);
     assert!(
         results.ends_with("docs/tour.md#publish-first\n"),
         "{results}"
@@ -350,6 +345,7 @@ async fn the_stations_and_the_switches_show_what_has_happened() -> anyhow::Resul
 
     // The parts share one `cargo dev`, because its start takes longer than most of them.
     a_stalled_gateway_neither_charges_nor_refunds(&browser).await;
+    parked_orders_count_as_waiting(&browser, &dev).await?;
     a_declined_order_has_no_charge_and_no_cancellation(&browser).await;
     a_cancelled_pending_order_ends_without_a_charge(&browser).await;
     a_redelivery_shows_its_duplicates(&browser).await;
@@ -385,6 +381,21 @@ async fn a_stalled_gateway_neither_charges_nor_refunds(browser: &Browser) {
     shows_row(browser, "refund", refunded).await;
     shows_row(browser, "charge", paid).await;
     browser.save_screenshot("try-refunded").await;
+}
+
+async fn parked_orders_count_as_waiting(browser: &Browser, dev: &Running) -> anyhow::Result<()> {
+    let payments = PgPool::connect(&format!("{}/payments", dev.exported("SERVER"))).await?;
+    switch(browser, "hold-gateway", true).await;
+    browser.shows("Switched on: ").await;
+    browser.click("A hundred orders").await;
+    await_count(&payments, "SELECT count(*) FROM parked_events", 100).await;
+    // The page samples once a second, and would show an older count until then.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    browser.shows("100 waiting").await;
+    switch(browser, "hold-gateway", false).await;
+    await_count(&payments, "SELECT count(*) FROM parked_events", 0).await;
+    browser.shows("in flight\n0").await;
+    Ok(())
 }
 
 async fn a_declined_order_has_no_charge_and_no_cancellation(browser: &Browser) {

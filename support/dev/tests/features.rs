@@ -56,7 +56,7 @@ async fn only_tests_enable_crash_points() {
 }
 
 #[tokio::test]
-async fn a_service_gets_admin_and_cdc_only_if_it_asks_for_them() {
+async fn a_service_gets_cdc_only_if_it_asks_for_it() {
     let features = async |selection: &str| {
         let crates = crates(&format!("{selection} --edges=no-dev")).await;
         let library = crates.iter().find(|line| line.starts_with("outbox-core "));
@@ -68,5 +68,5 @@ async fn a_service_gets_admin_and_cdc_only_if_it_asks_for_them() {
         features("--package=service-kit --features=cdc").await,
         "cdc"
     );
-    assert_eq!(features("--package=outboxctl").await, "admin");
+    assert_eq!(features("--package=outboxctl").await, "");
 }

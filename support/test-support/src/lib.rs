@@ -55,6 +55,8 @@ pub mod requests;
 #[doc(hidden)]
 pub mod rows;
 #[doc(hidden)]
+pub mod sql;
+#[doc(hidden)]
 pub mod terminal;
 #[cfg(feature = "fixtures")]
 #[doc(hidden)]
@@ -93,6 +95,7 @@ mod shell;
 mod shutdown;
 mod source;
 mod standby;
+mod text;
 mod wait;
 
 pub use http::http_client;
@@ -126,5 +129,6 @@ pub use {
     shell::isolated_command,
     shutdown::ShutdownSignal,
     terminal::print_progress,
-    wait::{await_count, await_rows, eventually, wait_until},
+    text::assert_contains,
+    wait::{await_count, await_eq, await_row, await_rows, eventually, wait_until},
 };

@@ -272,6 +272,12 @@ impl Nats {
         Ok(jetstream::new(self.client().await?))
     }
 
+    /// Looks a stream up, and panics if it does not exist.
+    pub async fn stream(&self, name: &str) -> jetstream::stream::Stream {
+        let jetstream = self.jetstream().await.expect("the broker responds");
+        jetstream.get_stream(name).await.expect("the stream exists")
+    }
+
     /// The value for `NATS_URL`, which lists every server.
     pub fn url(&self) -> &str {
         &self.url

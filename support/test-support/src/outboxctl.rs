@@ -40,6 +40,18 @@ impl CtlOutput {
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.out).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
+
+    /// Asserts the exit code, and that standard output contains `text`.
+    #[track_caller]
+    pub fn assert_out(&self, code: i32, text: &str) {
+        assert!(self.code == code && self.out.contains(text), "{self:?}");
+    }
+
+    /// Asserts the exit code, and that standard error contains `text`.
+    #[track_caller]
+    pub fn assert_err(&self, code: i32, text: &str) {
+        assert!(self.code == code && self.err.contains(text), "{self:?}");
+    }
 }
 
 impl Ctl {
@@ -122,6 +134,19 @@ impl Ctl {
         let output = self.run(&[arguments, &["--json"]].concat()).await;
         assert_eq!(output.code, 0, "{arguments:?}: {output:?}");
         output.json()
+    }
+
+    /// Repeats a command until it succeeds.
+    pub async fn await_success(&self, arguments: &[&str]) -> CtlOutput {
+        crate::eventually(WAIT_TIMEOUT, &arguments.join(" "), async || {
+            let output = self.run(arguments).await;
+            if output.code == 0 {
+                Ok(output)
+            } else {
+                Err(output)
+            }
+        })
+        .await
     }
 
     /// Waits until `status` fails, with a problem that contains `text`.

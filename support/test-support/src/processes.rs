@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use tokio::process::Command;
 
-use crate::requests::{send, try_send};
+use crate::requests::{Response, send, try_send};
 use crate::things::WAIT_TIMEOUT;
 use crate::{Service, eventually, free_port, http_client, new_database_of, program};
 
@@ -66,13 +66,8 @@ pub async fn start_without_broker(name: &str, more: &[(&str, &str)]) -> (Service
         .await
         .expect("the service starts");
     await_listening(&service).await;
-    eventually(WAIT_TIMEOUT, "the write barrier is open", async || {
-        let status = send(http_client().get(service.admin_url("/health/status"))).await;
-        if status.json()["reasons"]["reconciliation of the outbox"] == "not checked yet" {
-            Err(status.body)
-        } else {
-            Ok(())
-        }
+    await_admin(&service, "/health/status", |status| {
+        status.json()["reasons"]["reconciliation of the outbox"] != "not checked yet"
     })
     .await;
     (service, database)
@@ -94,28 +89,12 @@ pub async fn await_listening(service: &Service) {
 /// Waits until `/health/status` reports a failure of the component `part`. The service may still be
 /// ready, because it takes requests without its broker, for example.
 pub async fn await_unhealthy(service: &Service, part: &str) {
-    eventually(
-        WAIT_TIMEOUT,
-        &format!("/health/status fails because of {part}"),
-        async || {
-            // It may have been started just now.
-            let health = try_send(http_client().get(service.admin_url("/health/status"))).await;
-            let health = health.map_err(|error| error.to_string())?;
-            let has_reason = health.status == 503
-                && health.json()["reasons"][part]
-                    .as_str()
-                    .is_some_and(|reason| !reason.is_empty());
-            if has_reason { Ok(()) } else { Err(health.body) }
-        },
-    )
+    await_admin(service, "/health/status", |health| {
+        let reason = &health.json()["reasons"][part];
+        health.status == 503 && reason.as_str().is_some_and(|reason| !reason.is_empty())
+    })
     .await;
-    assert_eq!(
-        send(http_client().get(service.admin_url("/health/live")))
-            .await
-            .status,
-        200,
-        "it lives"
-    );
+    assert_eq!(get_admin(service, "/health/live").await.status, 200);
 }
 
 /// The service ends with exit code 2, and its error message names the setting and the reason.
@@ -149,4 +128,52 @@ pub async fn time_to_exit(service: &Service, signal: Signal) -> Duration {
         .unwrap();
     assert_eq!(status.code(), Some(0), "{}", service.log_tail());
     started.elapsed()
+}
+
+/// Gets a page of the admin port.
+pub async fn get_admin(service: &Service, path: &str) -> Response {
+    send(http_client().get(service.admin_url(path))).await
+}
+
+/// Polls a page of the admin port, which need not listen yet, until the response `fits`.
+pub async fn await_admin(
+    service: &Service,
+    path: &str,
+    fits: impl Fn(&Response) -> bool,
+) -> Response {
+    eventually(WAIT_TIMEOUT, path, async || {
+        match try_send(http_client().get(service.admin_url(path))).await {
+            Ok(response) if fits(&response) => Ok(response),
+            other => Err(other),
+        }
+    })
+    .await
+}
+
+/// Waits until `/health/ready` has this status, and a body with this text.
+pub async fn await_readiness(service: &Service, status: u16, text: &str) {
+    let fits = |ready: &Response| ready.status == status && ready.body.contains(text);
+    await_admin(service, "/health/ready", fits).await;
+}
+
+/// Waits until `/health/status` fails with a reason that contains `text`.
+pub async fn await_reason(service: &Service, text: &str) {
+    let fits = |health: &Response| health.status == 503 && health.body.contains(text);
+    await_admin(service, "/health/status", fits).await;
+}
+
+/// Waits until `/metrics` has this line.
+pub async fn await_metric(service: &Service, line: &str) {
+    let fits = |page: &Response| page.body.lines().any(|it| it == line);
+    await_admin(service, "/metrics", fits).await;
+}
+
+/// Waits until a line of the log contains all `parts`, and returns that line.
+pub async fn await_log_line(service: &Service, parts: &[&str]) -> String {
+    eventually(WAIT_TIMEOUT, &format!("{parts:?} is logged"), async || {
+        let has_all = |line: &&str| parts.iter().all(|part| line.contains(part));
+        let line = service.log().lines().find(has_all).map(str::to_owned);
+        line.ok_or_else(|| service.log_tail())
+    })
+    .await
 }

@@ -16,7 +16,8 @@ use outbox_core::internal::StreamCheck;
 use outbox_core::nats::{OutboxStream, WireMessage};
 use outbox_core::relay::BatchReport;
 use outbox_core::{
-    Broker, DomainEvent, Envelope, EventContext, Runtime, RuntimeConfig, StreamSpec, Wakeup, append,
+    Broker, DomainEvent, Envelope, EventContext, Outbox, Runtime, RuntimeConfig, StreamSpec,
+    Transaction, Wakeup, append,
 };
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -25,10 +26,11 @@ use sqlx::{PgPool, Row};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
+use crate::sql::query_value;
 use crate::{Nats, Postgres, await_count, eventually};
 
-/// The default polling timeout, generous enough for slow machines.
-pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+pub use crate::sql::run;
+pub use crate::wait::WAIT_TIMEOUT;
 
 #[derive(Debug, Serialize, serde::Deserialize)]
 pub struct ThingHappened(pub Value);
@@ -40,6 +42,11 @@ impl DomainEvent for ThingHappened {
 
 pub fn context() -> EventContext {
     EventContext::new("a-test")
+}
+
+/// Begins a transaction of an outbox whose write barrier is open.
+pub async fn begin(db: &PgPool) -> Transaction {
+    Outbox::new(db.clone()).begin(&context()).await.unwrap()
 }
 
 pub async fn broker(nats: &Nats, name: &str) -> Broker {
@@ -135,6 +142,15 @@ impl TestOutbox {
         let mut config = StreamConfig::default();
         config.replicas = self.replicas;
         OutboxStream::new(self.broker.clone(), self.name.clone(), config, timeout)
+    }
+
+    /// The stream, as the broker's client has it.
+    pub async fn broker_stream(&self) -> stream::Stream {
+        self.jetstream.get_stream(&self.name.name).await.unwrap()
+    }
+
+    pub async fn delete_stream(&self) {
+        self.jetstream.delete_stream(&self.name.name).await.unwrap();
     }
 
     pub fn relay(&self) -> TestRelay {
@@ -346,14 +362,6 @@ impl TestRelay {
     }
 }
 
-/// Executes SQL, panicking on error.
-pub async fn run(db: &PgPool, sql: &str) {
-    sqlx::raw_sql(sqlx::AssertSqlSafe(sql))
-        .execute(db)
-        .await
-        .unwrap_or_else(|error| panic!("{sql}: {error}"));
-}
-
 /// Sends bursts of `size` new events until `burst` returns true, and panics if five are not enough.
 /// `burst` gets the numbers of its events, such as `1..=30` and then `31..=60`.
 ///
@@ -378,10 +386,7 @@ pub async fn send_bursts_until(
 /// Counts the deliveries that match `condition`.
 pub async fn count(db: &PgPool, condition: &'static str) -> i64 {
     let sql = format!("SELECT count(*) FROM outbox_deliveries WHERE {condition}");
-    sqlx::query_scalar(sqlx::AssertSqlSafe(sql))
-        .fetch_one(db)
-        .await
-        .expect("the database responds")
+    query_value(db, &sql).await
 }
 
 /// Publishes until a batch is empty, and sums the reports.

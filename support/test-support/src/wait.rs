@@ -6,6 +6,9 @@ use std::time::Duration;
 use sqlx::{AssertSqlSafe, PgPool};
 use tokio::time::{Instant, sleep, timeout_at};
 
+/// The default polling timeout, generous enough for slow machines.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Polling backs off, because it competes for the CPU with the work that it waits for.
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_INTERVAL: Duration = Duration::from_millis(250);
@@ -63,11 +66,29 @@ pub async fn eventually<T, Seen: Debug>(
     }
 }
 
+/// Polls `read` for up to 30 s until it returns `expected`.
+pub async fn await_eq<T, E>(what: &str, expected: E, mut read: impl AsyncFnMut() -> T)
+where
+    T: PartialEq<E> + Debug,
+{
+    eventually(WAIT_TIMEOUT, what, async || {
+        let found = read().await;
+        (found == expected).ok_or(found)
+    })
+    .await;
+}
+
+/// Polls a query for up to 30 s until it returns a row.
+pub async fn await_row(db: &PgPool, query: &str) {
+    let fetch = async || sqlx::query(AssertSqlSafe(query)).fetch_one(db).await;
+    eventually(WAIT_TIMEOUT, query, fetch).await;
+}
+
 /// Polls a query for up to 30 s until it returns these rows, with commas between their columns.
 pub async fn await_rows(db: &PgPool, query: &str, expected: &[&str]) {
     let sql = format!("SELECT btrim(found::text, '()') FROM ({query}) found");
     eventually(
-        Duration::from_secs(30),
+        WAIT_TIMEOUT,
         &format!("{query} returns {expected:?}"),
         async || {
             let rows = sqlx::query_scalar::<_, String>(AssertSqlSafe(&*sql))

@@ -1,6 +1,7 @@
 //! The broker loses data: a restored or empty store, a deleted or purged stream.
 
 use e2e_tests::STREAMS;
+use test_support::{await_eq, await_row};
 
 use super::{Drill, Services, WAIT_TIMEOUT, await_incident, eventually};
 use crate::support::load::under_load;
@@ -64,19 +65,8 @@ async fn streams_that_are_deleted_under_load_lose_no_order() {
         for _ in 0..2 {
             drill.await_more_published().await;
             for stream in STREAMS {
-                eventually(
-                    WAIT_TIMEOUT,
-                    "the stream exists again, and is deleted",
-                    async || {
-                        drill
-                            .pair
-                            .nats
-                            .delete_stream(stream)
-                            .await
-                            .map_err(|error| error.to_string())
-                    },
-                )
-                .await;
+                let delete = async || drill.pair.nats.delete_stream(stream).await;
+                eventually(WAIT_TIMEOUT, "the stream can be deleted again", delete).await;
             }
         }
         drill.await_more_published().await;
@@ -150,29 +140,16 @@ async fn an_order_that_expired_unconsumed_is_an_incident_that_one_command_repair
         .order_setting("STREAM_DUPLICATE_WINDOW", "1s");
     let drill = Drill::of(short).await;
     drill.place_paid(1).await;
-    eventually(
-        WAIT_TIMEOUT,
-        "both events of the first order are consumed",
-        async || {
-            sqlx::query("SELECT FROM processed_events HAVING count(*) = 2")
-                .fetch_one(&drill.pair.payments_db)
-                .await
-        },
+    await_row(
+        &drill.pair.payments_db,
+        "SELECT FROM processed_events HAVING count(*) = 2",
     )
     .await;
     drill.stop_payment_service().await;
     let orders = drill.place_published_only(1).await;
-    let mut stream = drill
-        .pair
-        .nats
-        .jetstream()
-        .await
-        .unwrap()
-        .get_stream("ORDERS")
-        .await
-        .unwrap();
-    eventually(WAIT_TIMEOUT, "the message expires", async || {
-        (stream.info().await.unwrap().state.messages == 0).ok_or(())
+    let mut stream = drill.pair.nats.stream("ORDERS").await;
+    await_eq("the message expires", 0, async || {
+        stream.info().await.unwrap().state.messages
     })
     .await;
 

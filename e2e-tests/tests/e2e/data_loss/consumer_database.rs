@@ -6,29 +6,12 @@ use crate::support::load::{await_more_paid_orders, under_load};
 /// Only messages below the ack floor count as lost. The consumer applies the others again without
 /// an incident.
 async fn await_ack_floor(drill: &Drill) {
-    let stream = drill
-        .pair
-        .nats
-        .jetstream()
-        .await
-        .unwrap()
-        .get_stream("ORDERS")
-        .await
-        .unwrap();
+    let stream = drill.pair.nats.stream("ORDERS").await;
     let last = stream.cached_info().state.last_sequence;
-    eventually(
-        3 * WAIT_TIMEOUT,
-        "payment-service acknowledges every message so far",
-        async || {
-            let floor = stream
-                .consumer_info("payment-service")
-                .await
-                .unwrap()
-                .ack_floor
-                .stream_sequence;
-            if floor >= last { Ok(()) } else { Err(floor) }
-        },
-    )
+    eventually(3 * WAIT_TIMEOUT, "all is acknowledged", async || {
+        let durable = stream.consumer_info("payment-service").await.unwrap();
+        (durable.ack_floor.stream_sequence >= last).ok_or(durable)
+    })
     .await;
 }
 

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use e2e_tests::Pair;
-use test_support::{Nats, Postgres, Proxy, await_rows, eventually, http_client};
+use test_support::processes::await_readiness;
+use test_support::{Nats, Postgres, Proxy, await_rows};
 use uuid::Uuid;
 
 use super::{Drill, await_incident};
-use crate::support::WAIT_TIMEOUT;
-use crate::support::http::{new_key, order_of, send, try_send};
+use crate::support::http::{order_of, post_order, send};
 use crate::support::load::under_load;
 use crate::support::orders::paid;
 
@@ -82,23 +82,10 @@ async fn an_instance_that_starts_beside_a_broker_without_a_quorum_takes_orders()
     };
     let start_and_order = async || {
         service.restart().await.unwrap();
-        eventually(WAIT_TIMEOUT, "the instance is ready", async || {
-            let response = try_send(http_client().get(service.admin_url("/health/ready"))).await;
-            match response.map(|response| response.status) {
-                Ok(200) => Ok(()),
-                other => Err(other),
-            }
-        })
-        .await;
+        await_readiness(service, 200, "").await;
         for _ in 0..10 {
             let order = order_of(Uuid::new_v4());
-            let response = send(
-                http_client()
-                    .post(service.url("/orders"))
-                    .headers(new_key())
-                    .json(&order),
-            )
-            .await;
+            let response = send(post_order(service, &order)).await;
             assert_eq!(response.status, 201, "{response:?}");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }

@@ -19,7 +19,7 @@ use futures::future::{join_all, try_join_all};
 use sqlx::PgPool;
 use test_support::outboxctl::Ctl;
 use test_support::rows::count;
-use test_support::{DatabaseBackup, Nats, Postgres, eventually};
+use test_support::{DatabaseBackup, Nats, Postgres, await_eq, eventually};
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
@@ -81,14 +81,10 @@ impl Drill {
     }
 
     async fn await_all_published(&self) {
-        eventually(WAIT_TIMEOUT, "everything is published", async || {
+        await_eq("everything is published", 0, async || {
             let unpublished = "published_at IS NULL";
-            match count(&self.pair.orders_db, unpublished).await
+            count(&self.pair.orders_db, unpublished).await
                 + count(&self.pair.payments_db, unpublished).await
-            {
-                0 => Ok(()),
-                remaining => Err(remaining),
-            }
         })
         .await;
     }
@@ -97,14 +93,9 @@ impl Drill {
     async fn await_more_published(&self) {
         for db in [&self.pair.orders_db, &self.pair.payments_db] {
             let before = count(db, "published_at IS NOT NULL").await;
-            eventually(3 * WAIT_TIMEOUT, "more is published", async || match count(
-                db,
-                "published_at IS NOT NULL",
-            )
-            .await
-            {
-                now if now > before => Ok(()),
-                now => Err((before, now)),
+            eventually(3 * WAIT_TIMEOUT, "more is published", async || {
+                let now = count(db, "published_at IS NOT NULL").await;
+                (now > before).ok_or((before, now))
             })
             .await;
         }
@@ -166,11 +157,7 @@ impl Drill {
         assert!(findings.is_empty(), "{findings:#?}");
         await_healthy(&self.pair).await;
         for ctl in self.operators() {
-            eventually(WAIT_TIMEOUT, "status finds no problem", async || {
-                let status = ctl.run(&["status"]).await;
-                (status.code == 0).ok_or(status)
-            })
-            .await;
+            ctl.await_success(&["status"]).await;
         }
     }
 

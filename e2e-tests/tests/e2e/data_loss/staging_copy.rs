@@ -2,6 +2,7 @@
 
 use e2e_tests::{Api, Pair, Service};
 use sqlx::PgPool;
+use test_support::processes::{await_log_line, await_metric, await_readiness};
 use test_support::rows::run;
 use test_support::{await_rows, eventually, http_client};
 use uuid::Uuid;
@@ -9,7 +10,7 @@ use uuid::Uuid;
 use super::Drill;
 use crate::support::WAIT_TIMEOUT;
 use crate::support::health::await_unhealthy;
-use crate::support::http::{new_key, order_of, send};
+use crate::support::http::{order_of, post_order, send};
 use crate::support::orders::paid;
 use crate::support::outboxctl::orders_ctl;
 
@@ -42,16 +43,9 @@ async fn replace_order_service(pair: &mut Pair, new: Service, database: String) 
 /// Waits until the process is unready, and says why in `/health/status`, its log and its metrics.
 async fn await_refusal(service: &Service) {
     await_unhealthy(service, "second database").await;
-    eventually(WAIT_TIMEOUT, "the process is refused", async || {
-        let ready = send(http_client().get(service.admin_url("/health/ready"))).await;
-        let metrics = send(http_client().get(service.admin_url("/metrics"))).await;
-        let is_refused = ready.status == 503
-            && ready.body.contains("use another database")
-            && service.log().contains("use another database")
-            && metrics.body.contains("\noutbox_second_database 1");
-        is_refused.ok_or(ready.body)
-    })
-    .await;
+    await_readiness(service, 503, "use another database").await;
+    await_log_line(service, &["use another database"]).await;
+    await_metric(service, "outbox_second_database 1").await;
 }
 
 /// The rollout halts, because the new instance never becomes ready beside the old one.
@@ -152,14 +146,7 @@ async fn a_staging_copy_touches_none_of_productions_orders_and_says_why() {
         await_refusal(copy).await;
     }
     let order = order_of(Uuid::new_v4());
-    send(
-        http_client()
-            .post(copies[0].url("/orders"))
-            .headers(new_key())
-            .json(&order),
-    )
-    .await
-    .problem(503);
+    send(post_order(&copies[0], &order)).await.problem(503);
     orders.extend(drill.place_paid(10).await);
     drill.assert_recovered(&orders).await;
     let copied_orders = PgPool::connect(&orders_url).await.unwrap();
@@ -183,13 +170,7 @@ async fn production_waits_for_a_copy_that_got_in_first_and_then_reports_its_even
     let copy = start(&pair, "order-service", &copy_url).await;
     copy.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     let order = order_of(Uuid::new_v4());
-    let response = send(
-        http_client()
-            .post(copy.url("/orders"))
-            .headers(new_key())
-            .json(&order),
-    )
-    .await;
+    let response = send(post_order(&copy, &order)).await;
     assert_eq!(response.status, 201);
     let copy_db = PgPool::connect(&copy_url).await.unwrap();
     await_rows(
@@ -206,10 +187,7 @@ async fn production_waits_for_a_copy_that_got_in_first_and_then_reports_its_even
     pair.place(100, "EUR").await;
     await_rows(&pair.orders_db, OPEN_INCIDENTS, &["stream_shared"]).await;
     let status = orders_ctl(&pair).run(&["status"]).await;
-    assert!(
-        status.code == 1 && status.out.contains("stream_shared"),
-        "{status:?}"
-    );
+    status.assert_out(1, "stream_shared");
 
     paid(&pair).await;
     // The copy's order is not taken for a lost one.

@@ -3,15 +3,14 @@
 use std::time::{Duration, Instant};
 
 use async_nats::jetstream;
-use async_nats::jetstream::consumer::PullConsumer;
 use e2e_tests::{DURABLES, MockGateway, Pair, PairBuilder, Reply, Service};
-use sqlx::AssertSqlSafe;
+use test_support::eventually;
+use test_support::processes::{await_readiness, get_admin};
 use test_support::rows::count;
-use test_support::{eventually, http_client};
+use test_support::sql::query_values;
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::health::{await_healthy, await_unhealthy};
-use crate::support::http::send;
 use crate::support::load::{
     assert_no_failed_attempts, await_more_paid_orders, single_attempt_pair, under_load,
 };
@@ -62,12 +61,12 @@ async fn assert_survives_outage(pair: &Pair, recover: impl Future<Output = ()>) 
         let started_at = Instant::now();
         while started_at.elapsed() < OUTAGE_DURATION {
             for service in services {
-                let health = send(http_client().get(service.admin_url("/health/status"))).await;
+                let health = get_admin(service, "/health/status").await;
                 assert!(
                     health.status == 503 && health.json()["reasons"]["broker"].is_string(),
                     "{health:?}"
                 );
-                let ready = send(http_client().get(service.admin_url("/health/ready"))).await;
+                let ready = get_admin(service, "/health/ready").await;
                 assert_eq!(
                     ready.status, 200,
                     "a balancer keeps sending requests: {ready:?}"
@@ -132,11 +131,7 @@ async fn a_long_broker_outage_from_the_start_costs_no_event_an_attempt() {
     }
     // A process is unready for the two seconds in which it tries to ask the other instances.
     for service in services {
-        eventually(WAIT_TIMEOUT, "the service is ready", async || {
-            let response = http_client().get(service.admin_url("/health/ready")).send();
-            response.await?.error_for_status()
-        })
-        .await;
+        await_readiness(service, 200, "").await;
     }
     assert_survives_outage(&pair, async { pair.nats.restart().await.unwrap() }).await;
 }
@@ -157,28 +152,13 @@ async fn a_broker_that_is_silent_for_long_costs_no_event_an_attempt() {
 
 async fn await_all_acked(jetstream: &jetstream::Context) {
     for (stream, durable) in DURABLES {
-        eventually(
-            WAIT_TIMEOUT,
-            &format!("{durable} has acknowledged {stream}"),
-            async || {
-                let messages = jetstream
-                    .get_stream(stream)
-                    .await
-                    .unwrap()
-                    .cached_info()
-                    .state
-                    .messages;
-                let consumer: Result<PullConsumer, _> =
-                    jetstream.get_consumer_from_stream(durable, stream).await;
-                let info = consumer
-                    .map_err(|error| error.to_string())?
-                    .cached_info()
-                    .clone();
-                let is_done =
-                    info.delivered.consumer_sequence >= messages && info.num_ack_pending == 0;
-                is_done.ok_or(format!("{info:?}"))
-            },
-        )
+        eventually(WAIT_TIMEOUT, &format!("{durable} is done"), async || {
+            let stream = jetstream.get_stream(stream).await?;
+            let info = stream.consumer_info(durable).await?;
+            let has_all = info.delivered.consumer_sequence >= stream.cached_info().state.messages;
+            anyhow::ensure!(has_all && info.num_ack_pending == 0, "{info:?}");
+            Ok(())
+        })
         .await;
     }
 }
@@ -198,13 +178,8 @@ async fn snapshot(pair: &Pair) -> Vec<String> {
         (&pair.payments_db, "parked_events"),
         (&pair.payments_db, "dead_letters"),
     ] {
-        let sql = AssertSqlSafe(format!("SELECT row::text FROM {table} row ORDER BY 1"));
-        rows.extend(
-            sqlx::query_scalar::<_, String>(sql)
-                .fetch_all(db)
-                .await
-                .unwrap(),
-        );
+        let sql = format!("SELECT row::text FROM {table} row ORDER BY 1");
+        rows.extend(query_values::<String>(db, &sql).await);
     }
     rows
 }

@@ -1,8 +1,9 @@
 //! Handover between CDC and polling relays under load.
 
 use e2e_tests::{Pair, Service};
+use test_support::http_client;
+use test_support::processes::await_metric;
 use test_support::ui_server::UiServer;
-use test_support::{eventually, http_client};
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::load::{single_attempt_pair, under_load};
@@ -30,17 +31,7 @@ async fn relay(pair: &Pair, mode: &str) -> Service {
 
 pub async fn await_wal_active(relay: &Service, expected: u8) {
     let expected = format!("outbox_wal_active {expected}");
-    eventually(WAIT_TIMEOUT, &expected, async || {
-        let page = http_client()
-            .get(relay.admin_url("/metrics"))
-            .send()
-            .await?
-            .text()
-            .await?;
-        anyhow::ensure!(page.lines().any(|line| line == expected), "not yet");
-        Ok(())
-    })
-    .await;
+    await_metric(relay, &expected).await;
 }
 
 #[tokio::test]

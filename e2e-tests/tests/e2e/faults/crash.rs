@@ -9,6 +9,7 @@ use std::time::Duration;
 use e2e_tests::{Counts, MockGateway, Pair, PairBuilder, Reply, workspace};
 use futures::future::join_all;
 use serde_json::Value;
+use test_support::sql::query_values;
 use test_support::things::messages;
 use test_support::{eventually, http_client, relay_is_cdc};
 use tokio::process::Command;
@@ -150,10 +151,7 @@ async fn assert_survives_crash(target: Victim, point: &str, again: Repeat) {
         has_died.set(true);
         assert_eq!(died.signal(), Some(SIGABRT), "it died of its crash point");
         let marked = "SELECT event_id FROM outbox_deliveries WHERE published_at IS NOT NULL";
-        let marked: Vec<Uuid> = sqlx::query_scalar(marked)
-            .fetch_all(&orders_db)
-            .await
-            .unwrap();
+        let marked: Vec<Uuid> = query_values(&orders_db, marked).await;
         auditor.ensure_no_loss().await.unwrap();
         victim.restart_without_crash_point().await.unwrap();
         crate::support::http::await_listening(victim).await;
@@ -206,16 +204,10 @@ async fn client(orders_url: &str, n: u64, may_cancel: bool) -> (Uuid, bool) {
     })
     .await;
     if may_cancel && n.is_multiple_of(4) {
-        eventually(
-            WAIT_TIMEOUT,
-            "the cancellation gets a response",
-            async || {
-                http.post(format!("{orders_url}/{id}/cancel"))
-                    .send()
-                    .await?
-                    .error_for_status()
-            },
-        )
+        eventually(WAIT_TIMEOUT, "the order is cancelled", async || {
+            let cancel = http.post(format!("{orders_url}/{id}/cancel"));
+            cancel.send().await?.error_for_status()
+        })
         .await;
     }
     (id, is_replayed)

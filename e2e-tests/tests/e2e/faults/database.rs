@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use e2e_tests::Pair;
 use futures::future::join_all;
-use sqlx::{AssertSqlSafe, PgPool};
+use sqlx::PgPool;
 use test_support::rows::run;
+use test_support::sql::query_value;
 use test_support::{FakeServer, Postgres, Proxy, eventually};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -37,10 +38,7 @@ async fn await_both_unhealthy(pair: &Pair) {
 /// Affects only new sessions.
 async fn set_writable(pair: &Pair, is_writable: bool) {
     for db in [&pair.orders_db, &pair.payments_db] {
-        let name: String = sqlx::query_scalar("SELECT current_database()")
-            .fetch_one(db)
-            .await
-            .unwrap();
+        let name: String = query_value(db, "SELECT current_database()").await;
         let value = if is_writable {
             "RESET default_transaction_read_only"
         } else {
@@ -199,10 +197,7 @@ async fn tables_locked_beyond_the_timeout_only_delay_events() {
         .await;
     let lock = async |db: &PgPool, tables: &str, time: Duration| {
         let mut tx = db.begin().await.unwrap();
-        sqlx::query(AssertSqlSafe(format!("LOCK TABLE {tables}")))
-            .execute(&mut *tx)
-            .await
-            .unwrap();
+        run(&mut *tx, &format!("LOCK TABLE {tables}")).await;
         // The lock outlasts the timeouts.
         tokio::time::sleep(time).await;
         tx.commit().await.unwrap();

@@ -7,12 +7,13 @@ use e2e_tests::{Pair, Service};
 use serde_json::Value;
 use sqlx::{Connection, PgConnection};
 use test_support::rows::run;
-use test_support::{Nats, Postgres, eventually, free_port, http_client};
+use test_support::sql::query_value;
+use test_support::{Nats, Postgres, await_eq, eventually, free_port, http_client};
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::health::{await_healthy, await_unhealthy};
-use crate::support::http::{await_listening, new_key, order_of, send, try_send};
+use crate::support::http::{await_listening, order_of, post_order, send, try_send};
 use crate::support::load::{assert_no_failed_attempts, single_attempt_pair, under_load};
 use crate::support::role::start_as_services;
 
@@ -109,19 +110,13 @@ async fn an_event_that_fails_alone_is_a_dead_letter_while_others_are_paid() {
     .await;
     let refused = pair.place(666, "EUR").await.id;
     let dead = async || -> i64 {
-        sqlx::query_scalar("SELECT count(*) FROM dead_letters")
-            .fetch_one(&pair.payments_db)
-            .await
-            .unwrap()
+        query_value(&pair.payments_db, "SELECT count(*) FROM dead_letters").await
     };
 
-    eventually(WAIT_TIMEOUT, "it is a dead letter", async || {
+    await_eq("it is a dead letter", 1, async || {
         let paid = pair.place(100, "EUR").await.id;
         pair.await_status(paid, "paid").await;
-        match dead().await {
-            1 => Ok(()),
-            dead => Err(dead),
-        }
+        dead().await
     })
     .await;
     assert_eq!(pair.order(refused).await.status, "pending");
@@ -182,10 +177,7 @@ async fn services_started_during_maintenance_wait_for_its_end() {
         .await
         .unwrap();
     // 55000, and 3D000.
-    sqlx::raw_sql("CREATE DATABASE closed ALLOW_CONNECTIONS false")
-        .execute(&mut admin)
-        .await
-        .unwrap();
+    run(&mut admin, "CREATE DATABASE closed ALLOW_CONNECTIONS false").await;
     let mut services = Vec::new();
     for (name, nats) in std::iter::zip(["closed", "missing"], &brokers) {
         let url = postgres.url(name);
@@ -197,14 +189,8 @@ async fn services_started_during_maintenance_wait_for_its_end() {
     for service in &services {
         await_unhealthy(service, "start").await;
     }
-    sqlx::raw_sql("ALTER DATABASE closed ALLOW_CONNECTIONS true")
-        .execute(&mut admin)
-        .await
-        .unwrap();
-    sqlx::raw_sql("CREATE DATABASE missing")
-        .execute(&mut admin)
-        .await
-        .unwrap();
+    run(&mut admin, "ALTER DATABASE closed ALLOW_CONNECTIONS true").await;
+    run(&mut admin, "CREATE DATABASE missing").await;
     for service in &services {
         service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     }
@@ -231,15 +217,7 @@ async fn a_program_without_any_server_is_alive_at_once() {
 async fn readiness_fails_while_clients_cannot_place_orders() {
     let pair = Pair::start().await;
     let service = &pair.orders[0];
-    let place = async || {
-        send(
-            http_client()
-                .post(service.url("/orders"))
-                .headers(new_key())
-                .json(&order_of(Uuid::new_v4())),
-        )
-        .await
-    };
+    let place = async || send(post_order(service, &order_of(Uuid::new_v4()))).await;
     for (begin, end) in [
         (
             "ALTER TABLE orders RENAME TO away",
@@ -320,13 +298,7 @@ async fn health_status_fails_while_a_full_stream_refuses_events() {
         .await;
     let mut orders: Vec<Value> = Vec::new();
     for _ in 0..5 {
-        let order = send(
-            http_client()
-                .post(pair.orders[0].url("/orders"))
-                .headers(new_key())
-                .json(&order_of(Uuid::new_v4())),
-        )
-        .await;
+        let order = send(post_order(&pair.orders[0], &order_of(Uuid::new_v4()))).await;
         assert_eq!(order.status, 201);
         orders.push(order.json());
     }

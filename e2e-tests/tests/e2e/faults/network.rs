@@ -2,7 +2,8 @@
 
 use e2e_tests::Pair;
 use test_support::rows::count;
-use test_support::{Nats, Proxy, eventually, new_database};
+use test_support::sql::run;
+use test_support::{Nats, Proxy, await_row, eventually, new_database};
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::load::{await_more_paid_orders, under_load};
@@ -44,11 +45,9 @@ async fn silently_lost_database_connections_are_replaced() {
     no_order_is_lost(&pair, async {
         // The lock keeps a statement of the consumer in flight, whose reply then never arrives.
         let mut lock = pair.payments_db.begin().await.unwrap();
-        sqlx::query("LOCK TABLE payments IN SHARE MODE").execute(&mut *lock).await.unwrap();
+        run(&mut *lock, "LOCK TABLE payments IN SHARE MODE").await;
         let blocked = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
-        eventually(WAIT_TIMEOUT, "the consumer waits", async || {
-            sqlx::query(blocked).fetch_one(&pair.payments_db).await
-        })
+        await_row(&pair.payments_db, blocked)
         .await;
         tokio::join!(orders_proxy.blackhole_after_pings(), payments_proxy.blackhole_after_pings());
         lock.commit().await.unwrap();

@@ -7,16 +7,18 @@ use e2e_tests::{Pair, Service};
 use outbox_core::db::write_source;
 use serde_json::Value;
 use sqlx::{ConnectOptions, Connection, PgConnection};
+use test_support::processes::{await_admin, await_metric, get_admin};
 use test_support::rows::count;
+use test_support::sql::run_with;
 use test_support::things::TestOutbox;
-use test_support::{Nats, eventually, http_client};
+use test_support::{Nats, assert_contains, await_eq, http_client};
 use time::OffsetDateTime;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::http::{connect, new_key, order_of, raw_post, send, try_send};
+use crate::support::http::{connect, order_of, post_order, raw_post, try_send};
 use crate::support::load::{Clients, assert_no_failed_attempts, single_attempt_pair, under_load};
 
 fn libfaketime() -> Option<PathBuf> {
@@ -94,9 +96,7 @@ async fn processes_whose_clocks_differ_by_twenty_minutes_keep_the_guarantees() {
     .await;
     pair.assert_guarantees(&placed.orders).await;
     for service in pair.orders.iter().chain(&pair.payments) {
-        let metrics = send(http_client().get(service.admin_url("/metrics")))
-            .await
-            .body;
+        let metrics = get_admin(service, "/metrics").await.body;
         assert!(
             metrics.contains("outbox_published_total{"),
             "{} has had its share: {metrics}",
@@ -136,20 +136,9 @@ async fn a_relay_frozen_beyond_its_lease_changes_nothing_when_it_wakes() {
     let frozen = relay(&[("CRASH_AT", "relay.after_ack:1:freeze")]).await;
     let id = Uuid::now_v7();
     outbox.insert(id, 1..=20, "ThingHappened").await;
-    let mut stream = outbox
-        .jetstream
-        .get_stream(&outbox.name.name)
-        .await
-        .unwrap();
-    eventually(WAIT_TIMEOUT, "it has published them", async || match stream
-        .info()
-        .await
-        .unwrap()
-        .state
-        .messages
-    {
-        20 => Ok(()),
-        published => Err(published),
+    let mut stream = outbox.broker_stream().await;
+    await_eq("it has published them", 20, async || {
+        stream.info().await.unwrap().state.messages
     })
     .await;
     let _other = relay(&[]).await;
@@ -157,15 +146,7 @@ async fn a_relay_frozen_beyond_its_lease_changes_nothing_when_it_wakes() {
     let published = outbox.rows().await;
 
     frozen.thaw().await.unwrap();
-    eventually(WAIT_TIMEOUT, "it has noticed", async || {
-        let metrics = send(http_client().get(frozen.admin_url("/metrics")))
-            .await
-            .body;
-        metrics
-            .contains("outbox_lost_leases_total 20\n")
-            .ok_or_else(|| frozen.log_tail())
-    })
-    .await;
+    await_metric(&frozen, "outbox_lost_leases_total 20").await;
     assert_eq!(outbox.rows().await, published);
     assert_eq!(outbox.published_of(id).await, (1..=20).collect::<Vec<_>>());
 }
@@ -254,48 +235,34 @@ async fn assert_exits_on_panic(task: &str, point: &str) {
     // A request that waits for this lock keeps the process from ending at once.
     let mut db = PgConnection::connect(&pair.orders_url).await.unwrap();
     let mut tx = db.begin().await.unwrap();
-    sqlx::query("SELECT FROM orders WHERE id = $1 FOR UPDATE")
-        .bind(first)
-        .execute(&mut *tx)
-        .await
-        .unwrap();
+    run_with(
+        &mut *tx,
+        "SELECT FROM orders WHERE id = $1 FOR UPDATE",
+        first,
+    )
+    .await;
     let service = &pair.orders[0];
     let cancel = tokio::spawn(try_send(
         http_client().post(service.url(&format!("/orders/{first}/cancel"))),
     ));
 
-    let http = http_client();
     let load = async {
         let mut orders = Vec::new();
-        while let Ok(response) = try_send(
-            http.post(service.url("/orders"))
-                .headers(new_key())
-                .json(&order_of(Uuid::new_v4())),
-        )
-        .await
-        {
+        while let Ok(response) = try_send(post_order(service, &order_of(Uuid::new_v4()))).await {
             orders.push(response);
         }
         orders
     };
     let (orders, ()) = tokio::join!(load, async {
-        eventually(
-            WAIT_TIMEOUT,
-            "/health/status says which loop broke",
-            async || {
-                let health = send(http.get(service.admin_url("/health/status"))).await;
-                let reason = health.json()["reasons"][task]
-                    .as_str()
-                    .unwrap_or_default()
-                    .to_owned();
-                (health.status == 503 && reason.contains("panic")).ok_or(health)
-            },
-        )
+        await_admin(service, "/health/status", |health| {
+            let reason = &health.json()["reasons"][task];
+            health.status == 503 && reason.to_string().contains("panic")
+        })
         .await;
-        let metrics = send(http.get(service.admin_url("/metrics"))).await.body;
-        assert!(
-            metrics.contains(&format!("process_task_up{{task=\"{task}\"}} 0")),
-            "{metrics}"
+        let metrics = get_admin(service, "/metrics").await.body;
+        assert_contains(
+            &metrics,
+            &[&format!("process_task_up{{task=\"{task}\"}} 0")],
         );
     });
     tx.commit().await.unwrap();

@@ -6,12 +6,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use e2e_tests::{MockGateway, Pair, PairBuilder, Reply};
+use test_support::processes::get_admin;
 use test_support::rows::run;
-use test_support::{await_rows, eventually, http_client};
+use test_support::sql::run_with;
+use test_support::{await_rows, eventually};
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::http::send;
 use crate::support::orders::event_of;
 use crate::support::outboxctl::{orders_ctl, payments_ctl};
 
@@ -65,9 +66,7 @@ async fn each_good_order_is_paid_at_its_first_attempt_while_half_of_the_orders_f
             .count(),
         100
     );
-    let metrics = send(http_client().get(pair.payments[0].admin_url("/metrics")))
-        .await
-        .body;
+    let metrics = get_admin(&pair.payments[0], "/metrics").await.body;
     assert!(
         !metrics.contains(r#"inbox_parked_total{event_type="OrderCreated",reason="ready"}"#),
         "{metrics}"
@@ -136,14 +135,7 @@ async fn status_names_a_missing_event_and_the_command_that_repairs_it() {
             .fetch_one(&pair.orders_db)
             .await
             .unwrap();
-    let stream = pair
-        .nats
-        .jetstream()
-        .await
-        .unwrap()
-        .get_stream("ORDERS")
-        .await
-        .unwrap();
+    let stream = pair.nats.stream("ORDERS").await;
     stream.delete_message(position as u64).await.unwrap();
     pair.payments[0].restart().await.unwrap();
     pair.await_status(earlier, "paid").await;
@@ -165,11 +157,7 @@ async fn status_names_a_missing_event_and_the_command_that_repairs_it() {
          see docs/runbook.md#inboxeventsmissing. Otherwise, with the database of order-service: outboxctl replay --aggregate {aggregate}"
     );
     let ctl = payments_ctl(&pair);
-    eventually(WAIT_TIMEOUT, &problem, async || {
-        let status = ctl.run(&["status", "--json"]).await;
-        (status.code == 1 && status.out.contains(&problem)).ok_or(status)
-    })
-    .await;
+    ctl.await_problem(&problem).await;
 
     orders_ctl(&pair)
         .json(&["replay", "--aggregate", &aggregate, "--yes"])
@@ -194,11 +182,12 @@ async fn orders_are_paid_while_one_transaction_locks_sixty_others() {
     gateway.hold();
     let mut orders = place_all(&pair, (0..80).map(|n| if n % 4 == 0 { GOOD } else { BAD })).await;
     let mut lock = pair.orders_db.begin().await.unwrap();
-    sqlx::query("SELECT FROM orders WHERE amount = $1 FOR UPDATE")
-        .bind(BAD)
-        .execute(&mut *lock)
-        .await
-        .unwrap();
+    run_with(
+        &mut *lock,
+        "SELECT FROM orders WHERE amount = $1 FOR UPDATE",
+        BAD,
+    )
+    .await;
     gateway.release();
     await_paid(&pair, 20).await;
     await_rows(
@@ -265,7 +254,7 @@ async fn no_call_starts_within_a_wait_that_the_gateway_announces_and_health_stay
         .await;
     place_all(&pair, [GOOD; 130]).await;
     eventually(2 * WAIT_TIMEOUT, "all are charged", async || {
-        let health = send(http_client().get(pair.payments[0].admin_url("/health/status"))).await;
+        let health = get_admin(&pair.payments[0], "/health/status").await;
         assert!(!health.body.contains("handler"), "{}", health.body);
         match gateway.effects().len() {
             130 => Ok(()),

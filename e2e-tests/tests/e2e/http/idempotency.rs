@@ -7,6 +7,7 @@ use reqwest::header::HeaderValue;
 use serde_json::Value;
 use sqlx::PgPool;
 use test_support::requests::send_repeating_503;
+use test_support::sql::query_value;
 use test_support::{await_rows, http_client};
 use uuid::Uuid;
 
@@ -298,9 +299,6 @@ async fn the_index_of_the_keys_does_not_depend_on_the_collation_of_the_database(
     let mut db = SharedService::order_service().await.db().await;
     let collation = "SELECT collname::text FROM pg_index JOIN pg_collation ON oid = indcollation[0]
                      WHERE indexrelid = 'idempotency_keys_pkey'::regclass";
-    let collation: String = sqlx::query_scalar(collation)
-        .fetch_one(&mut db)
-        .await
-        .unwrap();
+    let collation: String = query_value(&mut db, collation).await;
     assert_eq!(collation, "C");
 }

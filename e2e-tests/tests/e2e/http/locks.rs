@@ -12,6 +12,7 @@ use reqwest::RequestBuilder;
 use serde_json::Value;
 use sqlx::migrate::{Migration, MigrationType, Migrator};
 use sqlx::{AssertSqlSafe, PgPool, SqlSafeStr};
+use test_support::processes::get_admin;
 use test_support::requests::send_repeating_503;
 use test_support::things::run;
 use test_support::{Proxy, await_rows, eventually, free_port, http_client, new_database_of};
@@ -90,7 +91,7 @@ async fn assert_only_these_wait(
 
 async fn await_ready(service: &Service) {
     eventually(OTHERS_TIMEOUT, "the instance is ready", async || {
-        let response = send(http_client().get(service.admin_url("/health/ready"))).await;
+        let response = get_admin(service, "/health/ready").await;
         (response.status == 200).ok_or(response)
     })
     .await;

@@ -8,8 +8,9 @@ use futures::future::join_all;
 use reqwest::Method;
 use serde_json::{Value, json};
 use test_support::requests::send_repeating_503;
+use test_support::sql::{query_value, run_with};
 use test_support::things::run;
-use test_support::{Postgres, await_count, await_rows, eventually, http_client};
+use test_support::{Postgres, await_count, await_eq, await_rows, eventually, http_client};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::io::AsyncWriteExt;
@@ -480,10 +481,7 @@ async fn rows_read(pair: &Pair, counters: &str) -> i64 {
     await_count(&pair.orders_db, connections, 0).await;
     let read =
         format!("SELECT ({counters})::bigint FROM pg_stat_user_tables WHERE relname = 'orders'");
-    sqlx::query_scalar(sqlx::AssertSqlSafe(read))
-        .fetch_one(&pair.orders_db)
-        .await
-        .unwrap()
+    query_value(&pair.orders_db, &read).await
 }
 
 #[tokio::test]
@@ -665,43 +663,31 @@ async fn a_write_completes_after_its_client_disconnects() {
     // While this lock is held, the cancellation waits in the middle of its transaction.
     let mut db = orders.db().await;
     let mut tx = sqlx::Connection::begin(&mut db).await.unwrap();
-    sqlx::query("SELECT FROM orders WHERE id = $1::uuid FOR UPDATE")
-        .bind(id)
-        .execute(&mut *tx)
-        .await
-        .unwrap();
+    run_with(
+        &mut *tx,
+        "SELECT FROM orders WHERE id = $1::uuid FOR UPDATE",
+        id,
+    )
+    .await;
     let mut stream = connect(orders.address()).await;
     let request = format!("POST /orders/{id}/cancel HTTP/1.1\r\nhost: test\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
     // Other tests' requests wait for locks in this database too.
-    let holder: i32 = sqlx::query_scalar("SELECT pg_backend_pid()")
-        .fetch_one(&mut *tx)
-        .await
-        .unwrap();
-    eventually(
-        WAIT_TIMEOUT,
-        "the cancellation waits for the lock",
-        async || {
-            let waiting = "SELECT count(*) FROM pg_stat_activity
-                       WHERE datname = current_database() AND $1 = ANY (pg_blocking_pids(pid))";
-            let waiting: i64 = sqlx::query_scalar(waiting)
-                .bind(holder)
-                .fetch_one(&mut orders.db().await)
-                .await
-                .unwrap();
-            if waiting > 0 { Ok(()) } else { Err(waiting) }
-        },
-    )
+    let holder: i32 = query_value(&mut *tx, "SELECT pg_backend_pid()").await;
+    let waiting = format!(
+        "SELECT FROM pg_stat_activity WHERE datname = current_database() AND {holder} = ANY (pg_blocking_pids(pid))"
+    );
+    eventually(WAIT_TIMEOUT, "the cancellation waits", async || {
+        let waiting = sqlx::query(sqlx::AssertSqlSafe(&*waiting));
+        waiting.fetch_one(&mut orders.db().await).await
+    })
     .await;
     drop(stream);
     tx.commit().await.unwrap();
-    eventually(
-        WAIT_TIMEOUT,
+    await_eq(
         "the order is cancelled all the same",
-        async || {
-            let order = get(&orders, &format!("/orders/{id}")).await;
-            (order["status"] == "cancelled").ok_or(order)
-        },
+        "cancelled",
+        async || get(&orders, &format!("/orders/{id}")).await["status"].take(),
     )
     .await;
 }

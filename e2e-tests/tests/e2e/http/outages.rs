@@ -7,13 +7,15 @@ use e2e_tests::{Pair, Service};
 use futures::future::join_all;
 use serde_json::Value;
 use sqlx::{Connection, PgConnection, PgPool};
-use test_support::{await_rows, eventually, http_client};
+use test_support::processes::await_admin;
+use test_support::sql::{query_value, query_values, run};
+use test_support::{await_eq, await_rows, eventually, http_client};
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::health::{await_healthy, await_unhealthy};
-use crate::support::http::{Response, new_key, order_of, send, start_without_broker};
+use crate::support::http::{Response, order_of, post_order, send, start_without_broker};
 use crate::support::orders::{place_at_first_try, stall_new_orders};
 
 /// The default of the setting of this name.
@@ -198,20 +200,10 @@ async fn requests_that_pile_up_do_not_keep_the_relay_from_the_database() {
     let connections_in_wait = async || -> i64 {
         let waiting = "SELECT count(*) FROM pg_stat_activity
                        WHERE datname = current_database() AND wait_event_type = 'Lock'";
-        sqlx::query_scalar(waiting)
-            .fetch_one(&pair.orders_db)
-            .await
-            .unwrap()
+        query_value(&pair.orders_db, waiting).await
     };
-    eventually(
-        WAIT_TIMEOUT,
-        "requests hold all the connections that they may",
-        async || match connections_in_wait().await {
-            CONNECTIONS_FOR_WRITES => Ok(()),
-            fewer => Err(fewer),
-        },
-    )
-    .await;
+    let what = "requests hold all the connections that they may";
+    await_eq(what, CONNECTIONS_FOR_WRITES, connections_in_wait).await;
 
     // The relay needs nothing that the requests wait for.
     let append = "SELECT outbox_append('order', gen_random_uuid(), 1, 'OrderPaid', '{}')";
@@ -248,7 +240,7 @@ async fn cancellations_that_wait_at_the_write_barrier_leave_room_for_new_orders(
     let restart = "UPDATE outbox_reconciled_epoch
                    SET epoch = 'before', compared_epoch = 'before', waiting_since = 'infinity'";
     let mut db = PgConnection::connect(&database).await.unwrap();
-    sqlx::query(restart).execute(&mut db).await.unwrap();
+    run(&mut db, restart).await;
 
     let http = http_client();
     let url = service.url(&format!("/orders/{}/cancel", order["id"].as_str().unwrap()));
@@ -288,19 +280,8 @@ async fn reads_are_served_while_writes_hold_all_their_connections() {
             tokio::spawn(async move { post(&service, Uuid::new_v4(), &n.to_string()).await })
         })
         .collect();
-    eventually(
-        WAIT_TIMEOUT,
-        "writes hold all the connections that they may",
-        async || {
-            let waiting = "SELECT count(*) FROM pg_stat_activity
-                           WHERE datname = current_database() AND wait_event = 'advisory'";
-            match sqlx::query_scalar(waiting).fetch_one(&db).await.unwrap() {
-                CONNECTIONS_FOR_WRITES => Ok(()),
-                fewer => Err::<(), i64>(fewer),
-            }
-        },
-    )
-    .await;
+    let waiting = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'advisory'";
+    await_rows(&db, waiting, &[&CONNECTIONS_FOR_WRITES.to_string()]).await;
     // A read that needed one of these connections would time out with 503.
     let path = format!("/orders/{}", order["id"].as_str().unwrap());
     for path in ["/orders", &path].repeat(10) {
@@ -321,23 +302,14 @@ async fn clients_that_give_up_on_a_locked_table_fail_readiness() {
     let (service, database) = start_without_broker("order-service", &[]).await;
     let mut db = PgConnection::connect(&database).await.unwrap();
     let mut lock = db.begin().await.unwrap();
-    sqlx::query("LOCK TABLE orders")
-        .execute(&mut *lock)
-        .await
-        .unwrap();
-    let request = http_client()
-        .post(service.url("/orders"))
-        .headers(new_key())
-        .json(&order_of(Uuid::new_v4()));
+    run(&mut *lock, "LOCK TABLE orders").await;
+    let request = post_order(&service, &order_of(Uuid::new_v4()));
     let impatient = request.timeout(Duration::from_secs(2)).send().await;
     assert!(impatient.is_err_and(|error| error.is_timeout()));
     await_unhealthy(&service, "requests").await;
     lock.rollback().await.unwrap();
-    eventually(WAIT_TIMEOUT, "requests succeed again", async || {
-        let ready = get(service.admin_url("/health/status")).await;
-        ready.json()["reasons"]["requests"]
-            .is_null()
-            .ok_or(ready.body)
+    await_admin(&service, "/health/status", |health| {
+        health.json()["reasons"]["requests"].is_null()
     })
     .await;
 }
@@ -349,19 +321,9 @@ async fn an_overloaded_service_sheds_requests_and_stores_exactly_the_accepted_or
         start_without_broker("order-service", &[("DATABASE_POOL", "5")]).await;
     let mut db = PgConnection::connect(&database).await.unwrap();
     let mut lock = db.begin().await.unwrap();
-    sqlx::query("LOCK TABLE orders")
-        .execute(&mut *lock)
-        .await
-        .unwrap();
-    let http = http_client();
+    run(&mut *lock, "LOCK TABLE orders").await;
     let mut requests: JoinSet<Response> = (0..100)
-        .map(|_| {
-            send(
-                http.post(service.url("/orders"))
-                    .headers(new_key())
-                    .json(&order_of(Uuid::new_v4())),
-            )
-        })
+        .map(|_| send(post_order(&service, &order_of(Uuid::new_v4()))))
         .collect();
     let mut responses = vec![requests.join_next().await.unwrap().unwrap()];
     lock.rollback().await.unwrap();
@@ -380,27 +342,14 @@ async fn an_overloaded_service_sheds_requests_and_stores_exactly_the_accepted_or
             .iter()
             .any(|response| response.json()["detail"] == "the service is overloaded; retry later")
     );
-    eventually(
-        WAIT_TIMEOUT,
-        "one line names the cause",
-        async || match service.log().matches("Overloaded").count() {
-            1 => Ok(()),
-            lines => Err(lines),
-        },
-    )
-    .await;
+    let lines = async || service.log().matches("Overloaded").count();
+    await_eq("one line names the cause", 1, lines).await;
     let mut accepted: Vec<Uuid> = accepted
         .iter()
         .map(|order| order.json()["id"].as_str().unwrap().parse().unwrap())
         .collect();
     accepted.sort();
     let sql = "SELECT id FROM orders JOIN outbox_events ON aggregate_id = id::text ORDER BY id";
-    assert_eq!(
-        sqlx::query_scalar::<_, Uuid>(sql)
-            .fetch_all(&mut db)
-            .await
-            .unwrap(),
-        accepted
-    );
+    assert_eq!(query_values::<Uuid>(&mut db, sql).await, accepted);
     assert!(!accepted.is_empty());
 }

@@ -9,14 +9,15 @@ use e2e_tests::{MockGateway, Pair, Reply, Service};
 use reqwest::{StatusCode, Url};
 use sqlx::{Connection, PgConnection, PgPool};
 use test_support::rows::insert_published;
+use test_support::sql::run;
 use test_support::{
-    FakeServer, Nats, Postgres, Prometheus, Proxy, TEMPLATE, Target, await_rows, eventually,
-    free_port, http_client, new_database,
+    FakeServer, Nats, Postgres, Prometheus, Proxy, TEMPLATE, Target, await_eq, await_row,
+    await_rows, eventually, free_port, new_database,
 };
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::http::{new_key, order_of};
+use crate::support::http::{order_of, post_order};
 use crate::support::monitoring::{alerts, dashboard_queries, read, without_variables};
 use crate::support::nats_users::config_with;
 use crate::support::orders::publish_order_created;
@@ -158,19 +159,12 @@ impl Fixture {
     /// Waits until an alert about a service fires, while `fault` goes on.
     async fn fires_while(&self, alert: &str, service: &str, mut fault: impl AsyncFnMut()) {
         let expected = (alert.to_owned(), service.to_owned());
-        eventually(
-            ALERT_TIMEOUT,
-            &format!("{alert} fires for {service}"),
-            async || {
-                fault().await;
-                let firing = self
-                    .prometheus
-                    .firing()
-                    .await
-                    .map_err(|error| error.to_string())?;
-                firing.contains(&expected).ok_or(format!("{firing:?}"))
-            },
-        )
+        eventually(ALERT_TIMEOUT, &format!("{expected:?} fires"), async || {
+            fault().await;
+            let firing = self.prometheus.firing().await?;
+            anyhow::ensure!(firing.contains(&expected), "{firing:?}");
+            Ok(())
+        })
         .await;
         self.fired.lock().unwrap().insert(alert.to_owned());
     }
@@ -180,10 +174,7 @@ impl Fixture {
     }
 
     async fn place_on_isolated(&self) -> Option<StatusCode> {
-        let order = http_client()
-            .post(self.isolated.url("/orders"))
-            .headers(new_key())
-            .json(&order_of(Uuid::new_v4()));
+        let order = post_order(&self.isolated, &order_of(Uuid::new_v4()));
         order.send().await.ok().map(|response| response.status())
     }
 
@@ -208,12 +199,10 @@ impl Fixture {
             ),
         ] {
             eventually(WAIT_TIMEOUT, query, async || {
-                let found = self
-                    .prometheus
-                    .query(query)
-                    .await
-                    .map_err(|error| error.to_string())?;
-                (found.len() == 1 && found[0]["value"][1] == expected).ok_or(format!("{found:?}"))
+                match self.prometheus.query(query).await {
+                    Ok(found) if found.len() == 1 && found[0]["value"][1] == expected => Ok(()),
+                    other => Err(other),
+                }
             })
             .await;
         }
@@ -229,7 +218,7 @@ impl Fixture {
         let mut idle = PgConnection::connect(&self.pair.orders_url).await.unwrap();
         insert_published(&mut idle, 3, "30 days").await;
         // It has no snapshot between two statements: what it has written holds back clean-up.
-        sqlx::query("BEGIN").execute(&mut idle).await.unwrap();
+        run(&mut idle, "BEGIN").await;
         let lock = "SELECT FROM outbox_deliveries WHERE published_at < now() - interval '14 days' FOR UPDATE";
         let locked = sqlx::query(lock).fetch_all(&mut idle).await.unwrap().len();
         assert_eq!(locked, 3, "retention was not faster");
@@ -258,10 +247,7 @@ impl Fixture {
         let renamed = "
             INSERT INTO inbox_timeouts
             VALUES ('OldName', '42', gen_random_uuid(), now() - interval '2 minutes', '{\"ce-dataschemaversion\": \"1\"}', '{}')";
-        sqlx::query(renamed)
-            .execute(&self.pair.orders_db)
-            .await
-            .unwrap();
+        run(&self.pair.orders_db, renamed).await;
         self.fires("InboxEventsUnhandled", "payment-service").await;
         self.fires("TimeoutsOverdue", "order-service").await;
     }
@@ -301,20 +287,14 @@ impl Fixture {
     async fn kill_relay(&self) {
         // Marks wait for this new epoch and are void after it, so the relay keeps what it claims.
         let mut new_epoch = self.isolated_db.begin().await.unwrap();
-        sqlx::query("UPDATE outbox_stream_epoch SET epoch = epoch + 1")
-            .execute(&mut *new_epoch)
-            .await
-            .unwrap();
-        insert(&self.isolated_db, 1, 1..=5_000, "OrderPaid").await;
-        eventually(WAIT_TIMEOUT, "its relay holds events", async || {
-            let leased = "SELECT count(*) FROM outbox_deliveries WHERE lease_id IS NOT NULL";
-            let leased: i64 = sqlx::query_scalar(leased)
-                .fetch_one(&self.isolated_db)
-                .await
-                .unwrap();
-            if leased > 0 { Ok(()) } else { Err(leased) }
-        })
+        run(
+            &mut *new_epoch,
+            "UPDATE outbox_stream_epoch SET epoch = epoch + 1",
+        )
         .await;
+        insert(&self.isolated_db, 1, 1..=5_000, "OrderPaid").await;
+        let leased = "SELECT FROM outbox_deliveries WHERE lease_id IS NOT NULL";
+        await_row(&self.isolated_db, leased).await;
         self.isolated.kill().await.unwrap();
         new_epoch.commit().await.unwrap();
         self.fires("TaskDown", "isolated").await;
@@ -337,19 +317,12 @@ impl Fixture {
 
         self.isolated_nats.restart().await.unwrap();
         eventually(ALERT_TIMEOUT, "alerts end with their fault", async || {
-            let firing = self
-                .prometheus
-                .firing()
-                .await
-                .map_err(|error| error.to_string())?;
+            let firing = self.prometheus.firing().await?;
             let is_outbox = |(alert, service): &(String, String)| {
                 service == "isolated" && alert.starts_with("OutboxEvents")
             };
-            if firing.iter().any(is_outbox) {
-                Err(format!("{firing:?}"))
-            } else {
-                Ok(())
-            }
+            anyhow::ensure!(!firing.iter().any(is_outbox), "{firing:?}");
+            Ok(())
         })
         .await;
     }
@@ -426,17 +399,9 @@ impl Fixture {
     async fn assert_all_panels_have_data(&self) {
         for query in dashboard_queries() {
             // A scrape that times out hides the series of its target until the next one.
-            eventually(WAIT_TIMEOUT, &query, async || {
-                let found = self
-                    .prometheus
-                    .query(&without_variables(&query))
-                    .await
-                    .unwrap();
-                if found.is_empty() {
-                    Err("nothing to show")
-                } else {
-                    Ok(())
-                }
+            await_eq(&query, false, async || {
+                let found = self.prometheus.query(&without_variables(&query)).await;
+                found.unwrap().is_empty()
             })
             .await;
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use e2e_tests::{program, workspace};
 use futures::future::join_all;
-use outbox_core::admin::IncidentKind;
+use outboxctl::admin::IncidentKind;
 use service_kit::telemetry::metrics::{Kind, Metric};
 use strum::VariantNames;
 use test_support::{Prometheus, promtool};

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use e2e_tests::{MockGateway, Pair, Reply, Service};
 use service_kit::telemetry::metrics::{self, Kind, Metric};
-use sqlx::{Connection, PgConnection, raw_sql};
+use sqlx::{Connection, PgConnection};
+use test_support::processes::get_admin;
+use test_support::sql::run;
 use test_support::{eventually, http_client};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use uuid::Uuid;
@@ -61,11 +63,8 @@ async fn open_idle_transaction(pair: &Pair) -> PgConnection {
     let mut idle = PgConnection::connect(&pair.orders_url).await.unwrap();
     let old = "INSERT INTO idempotency_keys (key, request, order_id, created_at)
                SELECT 'old', '{}', id, now() - interval '30 days' FROM orders LIMIT 1";
-    raw_sql(old).execute(&mut idle).await.unwrap();
-    raw_sql("BEGIN; SELECT FROM idempotency_keys FOR UPDATE")
-        .execute(&mut idle)
-        .await
-        .unwrap();
+    run(&mut idle, old).await;
+    run(&mut idle, "BEGIN; SELECT FROM idempotency_keys FOR UPDATE").await;
     idle
 }
 
@@ -92,18 +91,11 @@ async fn insert_stuck_events(pair: &Pair) {
         SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at,
                CASE WHEN aggregate_type = 'later' THEN now() + interval '1 hour' ELSE now() END
         FROM event";
-    raw_sql(sql).execute(&pair.orders_db).await.unwrap();
+    run(&pair.orders_db, sql).await;
 }
 
 async fn scrape(service: &Service) -> String {
-    http_client()
-        .get(service.admin_url("/metrics"))
-        .send()
-        .await
-        .unwrap()
-        .text()
-        .await
-        .unwrap()
+    get_admin(service, "/metrics").await.body
 }
 
 #[tokio::test]

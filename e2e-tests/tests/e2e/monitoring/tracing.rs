@@ -2,20 +2,18 @@
 
 use e2e_tests::{MockGateway, Order, Pair, Reply, Service};
 use test_support::collector::{Collector, Span, SpanKind};
-use test_support::{eventually, http_client};
+use test_support::eventually;
+use test_support::sql::run_with;
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::http::new_key;
+use crate::support::http::post_order;
 use crate::support::orders::refuse_charges_of;
 
 /// Places an order as part of a trace.
 async fn place_traced(pair: &Pair, amount: i64, correlation_id: &str) -> Order {
     let body = e2e_tests::order_body(Uuid::new_v4(), amount, "EUR");
-    let request = http_client()
-        .post(pair.orders[0].url("/orders"))
-        .headers(new_key())
-        .json(&body);
+    let request = post_order(&pair.orders[0], &body);
     let request = request.header(
         "traceparent",
         "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01",
@@ -238,11 +236,7 @@ async fn a_failure_is_one_json_line_with_component_and_reason() {
                 '{\"correlationid\": \"unsendable\", \"traceparent\": \"00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01\"}') RETURNING *)
         INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at)
         SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at FROM event";
-    sqlx::query(unsendable)
-        .bind(aggregate)
-        .execute(&pair.orders_db)
-        .await
-        .unwrap();
+    run_with(&pair.orders_db, unsendable, aggregate).await;
 
     let orders = &pair.orders[0];
     let payments = &pair.payments[0];

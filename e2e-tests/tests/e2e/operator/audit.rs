@@ -11,8 +11,9 @@ use outbox_core::{
 };
 use sqlx::PgPool;
 use test_support::outboxctl::{Ctl, fits_80_columns, kinds};
+use test_support::sql::run;
 use test_support::things::messages;
-use test_support::{await_rows, new_database};
+use test_support::{assert_contains, await_rows, new_database};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -46,12 +47,9 @@ async fn an_audit_of_a_healthy_pair_finds_nothing_under_load() {
     let audit = orders.json(&["audit"]).await;
     assert_eq!(audit["checked"]["order-service: orders"], 60, "{audit}");
     let text = payments.run(&["audit"]).await;
-    assert!(
-        text.code == 0 && text.out.contains("no event is lost, no effect is doubled"),
-        "{text:?}"
-    );
+    text.assert_out(0, "no event is lost, no effect is doubled");
 
-    test_support::rows::run(
+    run(
         &pair.payments_db,
         "INSERT INTO inbox_subscriptions (consumer, stream) VALUES ('receipts', 'ORDERS')",
     )
@@ -133,32 +131,20 @@ async fn an_audit_compares_a_third_service_or_names_it() {
     let three = all
         .run(&["audit", "--json", "--audit-recheck-delay=1ms"])
         .await;
-    assert!(
-        three.code == 1 && three.out.contains("in shipping: dead letter, no address"),
-        "{three:?}"
-    );
+    three.assert_out(1, "in shipping: dead letter, no address");
     assert!(!three.out.contains("is not compared"), "{three:?}");
 
     let shipping = Ctl::at(&url, pair.nats.url());
     let typo = shipping
         .run(&["dead-letters", "list", "--subscription", "shiping"])
         .await;
-    assert!(
-        typo.code == 1
-            && typo
-                .err
-                .contains("no subscription shiping; it has: shipping"),
-        "{typo:?}"
-    );
+    typo.assert_err(1, "no subscription shiping; it has: shipping");
     let dry_run = shipping
         .run(&["dead-letters", "retry", "--aggregate", &order.to_string()])
         .await;
-    assert!(
-        dry_run
-            .out
-            .contains("1 parked event behind them will follow")
-            && dry_run.out.contains("OrderPaid"),
-        "{dry_run:?}"
+    assert_contains(
+        &dry_run.out,
+        &["1 parked event behind them will follow", "OrderPaid"],
     );
 }
 
@@ -284,10 +270,7 @@ async fn an_audit_finds_each_kind_of_damage() {
             );
         }
         let text = ctl.run(&["audit", "--audit-recheck-delay=1ms"]).await;
-        assert!(
-            text.code == 1 && text.out.contains("effect without event: 2"),
-            "{text:?}"
-        );
+        text.assert_out(1, "effect without event: 2");
         fits_80_columns(&text.out);
     }
 }

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use e2e_tests::{Call, MockGateway, Pair, Reply};
 use serde_json::{Value, json};
+use test_support::await_rows;
 use test_support::outboxctl::{Ctl, snapshot};
-use test_support::{await_rows, eventually};
 use uuid::Uuid;
 
 use super::inbox::with_dead_letters;
@@ -16,15 +16,7 @@ use crate::support::outboxctl::{orders_ctl, payments_ctl};
 
 async fn erase(ctl: &Ctl, order: Uuid) -> Value {
     let command = ["erase", "order", &order.to_string()];
-    eventually(
-        WAIT_TIMEOUT,
-        "the checkpoints pass its events",
-        async || {
-            let output = ctl.run(&command).await;
-            (output.code == 0).ok_or(output)
-        },
-    )
-    .await;
+    ctl.await_success(&command).await;
     let (dry, applied) = ctl.dry_run_then_apply(&command).await;
     assert_eq!(dry["result"], applied["result"]);
     applied["result"].clone()

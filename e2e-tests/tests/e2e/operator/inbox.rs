@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use e2e_tests::Pair;
 use serde_json::{Value, json};
+use test_support::await_rows;
 use test_support::outboxctl::{fits_80_columns, kinds, uuid};
+use test_support::processes::await_log_line;
 use test_support::things::run;
-use test_support::{await_rows, eventually};
 use uuid::Uuid;
 
-use crate::support::WAIT_TIMEOUT;
 use crate::support::orders::{
     allow_charges, await_processed, event_of, paid, publish_event, publish_order_event,
     refuse_charges_of,
@@ -77,11 +77,7 @@ async fn a_retried_dead_letter_takes_effect_and_its_successors_after_it() {
         fits_80_columns(&ctl.run(arguments).await.out);
     }
 
-    eventually(WAIT_TIMEOUT, "the log names the command", async || {
-        let log = pair.payments[0].log();
-        log.contains("outboxctl dead-letters retry").ok_or(log)
-    })
-    .await;
+    await_log_line(&pair.payments[0], &["outboxctl dead-letters retry"]).await;
 
     allow_charges(&pair).await;
     let (dry, applied) = ctl

@@ -6,8 +6,8 @@ use arbitrary::Unstructured;
 use e2e_tests::Pair;
 use outbox_core::nats::WireMessage;
 use serde_json::json;
-use test_support::eventually;
 use test_support::malformed::{self, RawMessage};
+use test_support::{await_eq, eventually};
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
@@ -99,17 +99,10 @@ async fn any_message_can_be_listed_shown_resolved_and_audited() {
     ctl.run(&["dead-letters", "retry", "--all", "--yes", "--json"])
         .await
         .json();
-    eventually(WAIT_TIMEOUT, "every dead letter is discarded", async || {
-        ctl.run(&["dead-letters", "discard", "--all", "--yes", "--json"])
-            .await
-            .json();
-        let remaining = ctl
-            .json(&["dead-letters", "list"])
-            .await
-            .as_array()
-            .unwrap()
-            .len();
-        (remaining == 0).ok_or(remaining)
+    await_eq("every dead letter is discarded", json!([]), async || {
+        let discard = ["dead-letters", "discard", "--all", "--yes", "--json"];
+        ctl.run(&discard).await.json();
+        ctl.json(&["dead-letters", "list"]).await
     })
     .await;
 

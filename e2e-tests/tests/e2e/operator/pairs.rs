@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use e2e_tests::Pair;
+use test_support::await_rows;
 use test_support::rows::run;
-use test_support::{await_rows, eventually};
+use test_support::sql::query_values;
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
@@ -31,11 +32,8 @@ impl Action {
             Self::Erase => vec!["erase", "order", &order],
         };
         // `erase` refuses until the checkpoints have passed the order's events.
-        eventually(WAIT_TIMEOUT, &format!("{self:?} succeeds"), async || {
-            let output = ctl.run(&[&command[..], &["--yes"]].concat()).await;
-            (output.code == 0).ok_or(output)
-        })
-        .await;
+        let command = [&command[..], &["--yes"]].concat();
+        ctl.await_success(&command).await;
     }
 }
 
@@ -52,10 +50,7 @@ async fn restart_and_assert_no_incident(pair: &Pair, what: &str) {
             .unwrap_or_else(|error| panic!("{what}: {error:#}"));
     }
     for db in [&pair.orders_db, &pair.payments_db] {
-        let incidents: Vec<String> = sqlx::query_scalar("SELECT kind FROM data_loss_incidents")
-            .fetch_all(db)
-            .await
-            .unwrap();
+        let incidents: Vec<String> = query_values(db, "SELECT kind FROM data_loss_incidents").await;
         assert_eq!(incidents, [""; 0], "{what}");
     }
 }

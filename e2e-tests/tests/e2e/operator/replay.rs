@@ -6,12 +6,11 @@ use e2e_tests::Pair;
 use futures::future::join_all;
 use outbox_core::nats::MESSAGE_ID;
 use serde_json::json;
-use test_support::eventually;
+use test_support::await_eq;
 use test_support::outboxctl::snapshot;
 use test_support::things::messages;
 use uuid::Uuid;
 
-use crate::support::WAIT_TIMEOUT;
 use crate::support::orders::paid;
 use crate::support::outboxctl::orders_ctl;
 
@@ -59,16 +58,11 @@ async fn a_replay_inside_the_duplicate_window_has_no_second_effect() {
         };
         assert_eq!(others(first), others(again), "it differs in nothing else");
     }
-    eventually(
-        WAIT_TIMEOUT,
-        "the consumer has taken them all",
-        async || {
-            let stream = jetstream.get_stream("ORDERS").await.unwrap();
-            let consumer = stream.consumer_info("payment-service").await.unwrap();
-            let acknowledged = consumer.ack_floor.stream_sequence;
-            (acknowledged == 9).ok_or(acknowledged)
-        },
-    )
+    await_eq("the consumer has taken them all", 9, async || {
+        let stream = jetstream.get_stream("ORDERS").await.unwrap();
+        let consumer = stream.consumer_info("payment-service").await.unwrap();
+        consumer.ack_floor.stream_sequence
+    })
     .await;
     assert_eq!(
         snapshot(&pair.payments_db).await,

@@ -8,7 +8,7 @@ use e2e_tests::{Pair, Service};
 use sqlx::PgPool;
 use test_support::outboxctl::Ctl;
 use test_support::rows::run;
-use test_support::{Nats, eventually, new_database};
+use test_support::{Nats, await_row, eventually, new_database};
 use time::OffsetDateTime;
 
 use crate::support::WAIT_TIMEOUT;
@@ -17,14 +17,7 @@ use crate::support::outboxctl::{orders_ctl, payments_ctl};
 #[tokio::test]
 async fn a_paused_consumer_is_a_problem_at_once() {
     let pair = Pair::start().await;
-    let orders = pair
-        .nats
-        .jetstream()
-        .await
-        .unwrap()
-        .get_stream("ORDERS")
-        .await
-        .unwrap();
+    let orders = pair.nats.stream("ORDERS").await;
     let an_hour_later = OffsetDateTime::now_utc() + Duration::from_secs(3600);
     eventually(WAIT_TIMEOUT, "the consumer is paused", async || {
         orders
@@ -76,13 +69,7 @@ async fn a_consumer_that_the_broker_refuses_is_a_problem() {
     let settings = [("DATABASE_URL", &*database), ("NATS_URL", nats.url())];
     let _payments = Service::start("payment-service", &settings).await.unwrap();
     let db = PgPool::connect(&database).await.unwrap();
-    eventually(WAIT_TIMEOUT, "the service has started", async || {
-        sqlx::query("SELECT 1 / count(*) FROM inbox_subscriptions")
-            .execute(&db)
-            .await
-            .map(drop)
-    })
-    .await;
+    await_row(&db, "TABLE inbox_subscriptions").await;
     Ctl::new(&db, nats.url())
         .await_problem("payment-service has no consumer on ORDERS")
         .await;

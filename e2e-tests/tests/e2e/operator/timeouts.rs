@@ -23,10 +23,7 @@ async fn an_operator_cannot_cancel_a_timeout_of_the_pair() {
             .await;
 
         let refusal = format!("requires each {event_type}");
-        assert!(
-            output.code == 1 && output.err.contains(&refusal),
-            "{output:?}"
-        );
+        output.assert_err(1, &refusal);
         await_rows(
             &ctl.db,
             "SELECT event_type FROM inbox_timeouts",

@@ -1,40 +1,14 @@
 //! An event that waits for a handler, or for an earlier event, shows wherever an operator looks.
 
-use e2e_tests::{Pair, Service};
+use e2e_tests::Pair;
+use test_support::processes::{await_log_line, await_metric};
 use test_support::things::run;
 use test_support::ui_server::UiServer;
-use test_support::{await_rows, eventually, http_client};
+use test_support::{assert_contains, await_rows, eventually};
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::http::send;
 use crate::support::orders::paid;
 use crate::support::outboxctl::{orders_ctl, payments_ctl};
-
-async fn await_log_line(service: &Service, parts: &[&str]) {
-    eventually(
-        WAIT_TIMEOUT,
-        &format!("the log has {parts:?}"),
-        async || {
-            let has_all = |line: &str| parts.iter().all(|part| line.contains(part));
-            service
-                .log()
-                .lines()
-                .any(has_all)
-                .ok_or_else(|| service.log_tail())
-        },
-    )
-    .await;
-}
-
-async fn await_metric(service: &Service, line: &str) {
-    eventually(WAIT_TIMEOUT, line, async || {
-        let metrics = send(http_client().get(service.admin_url("/metrics")))
-            .await
-            .body;
-        metrics.lines().any(|found| found == line).ok_or(metrics)
-    })
-    .await;
-}
 
 #[tokio::test]
 async fn the_log_the_gauge_the_status_and_the_ui_name_a_waiting_type_until_it_is_ignored() {
@@ -74,10 +48,7 @@ async fn the_log_the_gauge_the_status_and_the_ui_name_a_waiting_type_until_it_is
         .await;
     let pasted = Vec::from_iter(command.split(' ').skip(1));
     let refusal = orders_ctl(&pair).run(&pasted).await.err;
-    assert!(
-        refusal.contains("It belongs to payment-service"),
-        "{refusal}"
-    );
+    assert_contains(&refusal, &["It belongs to payment-service"]);
     ctl.await_problem(
         "OrderCreated in version 2, which holds up 1 event: deploy a handler for that",
     )
@@ -108,10 +79,7 @@ async fn the_log_the_gauge_the_status_and_the_ui_name_a_waiting_type_until_it_is
                 "--yes",
             ])
             .await;
-        assert!(
-            output.code == 1 && output.err.contains(refusal),
-            "{output:?}"
-        );
+        output.assert_err(1, refusal);
     }
     // The paid order's events must be through, because a dry run is checked by comparing the tables.
     await_rows(

@@ -4,8 +4,10 @@
 use std::time::Duration;
 
 use e2e_tests::{MockGateway, Pair, Reply};
+use reqwest::StatusCode;
 use test_support::outboxctl::{CtlOutput, uuid};
 use test_support::rows::run;
+use test_support::sql::query_values;
 use test_support::ui_server::{UiServer, WITH_CHANGES};
 use test_support::{await_rows, new_database};
 use uuid::Uuid;
@@ -13,7 +15,8 @@ use uuid::Uuid;
 use crate::payments::money::{
     allow_payments, await_alert, charged_dead_letter, pair, resolve_dead_letter,
 };
-use crate::support::orders::{event_of, paid};
+use crate::support::WAIT_TIMEOUT;
+use crate::support::orders::{await_payment, event_of, paid};
 use crate::support::outboxctl::payments_ctl;
 use crate::support::write_off::{Mode, run_write_off, write_off};
 
@@ -34,12 +37,7 @@ fn assert_prints(output: &CtlOutput, code: i32, texts: &[&str]) {
 
 /// Every column of both tables of money.
 async fn rows(pair: &Pair) -> Vec<String> {
-    sqlx::query_scalar(
-        "SELECT payments::text FROM payments UNION SELECT charge_intents::text FROM charge_intents ORDER BY 1",
-    )
-    .fetch_all(&pair.payments_db)
-    .await
-    .unwrap()
+    query_values(&pair.payments_db, "SELECT payments::text FROM payments UNION SELECT charge_intents::text FROM charge_intents ORDER BY 1").await
 }
 
 /// Writes off twice, as in the runbook, while the service is stopped so that only the command can
@@ -124,10 +122,32 @@ async fn an_operator_writes_a_charge_without_a_payment_off_once_and_only_with_ye
         "amount:  777 minor units of EUR",
         "charge:  unknown",
         "of 777 minor units of EUR for order",
-        "its event became a dead letter",
+        "its event became a dead letter. Retry the event, or if it is discarded, follow",
     ];
     assert_written_off_once_and_only_with_yes(&pair, created, &details).await;
     ui.await_text(&timeline, "the charge is written off").await;
+}
+
+#[tokio::test]
+async fn the_timeline_of_a_retried_dead_letter_does_not_date_the_charge_to_the_retry() {
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    let pair = pair(&gateway).start().await;
+    let (order, created) = charged_dead_letter(&pair).await;
+    let steps = format!("outboxctl_timeline('{{{created}}}')");
+    let is_dated_to_first_attempt = format!("SELECT at = created_at FROM {steps}, charge_intents");
+    await_rows(&pair.payments_db, &is_dated_to_first_attempt, &["t"]).await;
+
+    allow_payments(&pair).await;
+    resolve_dead_letter(&pair, "retry", created).await;
+    pair.await_status(order, "paid").await;
+
+    let claims = format!("SELECT split_part(description, ':', 1) FROM {steps}");
+    await_rows(
+        &pair.payments_db,
+        &claims,
+        &[r#""took the money by this time""#],
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -267,6 +287,28 @@ async fn a_pending_payment_is_written_off_only_after_its_order_is_cancelled() {
     gateway.allow_look_ups();
     let answered = "SELECT status FROM payments WHERE checked_at > now() - interval '1 hour'";
     await_rows(db, answered, &["pending"]).await;
+}
+
+#[tokio::test]
+async fn a_refund_that_completes_after_its_write_off_is_found_despite_failed_look_ups() {
+    let gateway = MockGateway::start(|call| match call.is_refund() {
+        true => Reply::Pending(Duration::from_hours(1)),
+        false => Reply::Done,
+    });
+    let gateway = gateway.await.showing_pending_refunds();
+    let pair = pair(&gateway).start().await;
+    let order = paid(&pair).await.id;
+    pair.cancel(order).await;
+    await_payment(&pair, order, "refund_pending").await;
+    pair.payments[0].terminate(WAIT_TIMEOUT).await.unwrap();
+    run(&pair.payments_db, WEEKS_PASS).await;
+    write_off(&pair, event_of(&pair, order, "OrderCreated").await).await;
+
+    gateway.set_status(order, "refunded");
+    gateway.fail_look_ups([StatusCode::TOO_MANY_REQUESTS, StatusCode::BAD_GATEWAY]);
+    pair.payments[0].restart().await.unwrap();
+
+    pair.await_status(order, "refunded").await;
 }
 
 #[tokio::test]

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use e2e_tests::{Call, MockGateway, Order, Pair, PairBuilder, Reply};
 use serde_json::{Value, json};
-use test_support::{eventually, free_port, http_client};
+use test_support::processes::get_admin;
+use test_support::sql::query_value;
+use test_support::{await_eq, eventually, free_port};
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::health::await_unhealthy;
-use crate::support::http::send;
 use crate::support::orders::{await_processed, event_of};
 use crate::support::outboxctl::payments_ctl;
 
@@ -42,10 +43,7 @@ async fn await_statuses(pair: &Pair, orders: &[Order], status: &str) {
 }
 
 async fn dead_letters(pair: &Pair) -> i64 {
-    sqlx::query_scalar("SELECT count(*) FROM dead_letters")
-        .fetch_one(&pair.payments_db)
-        .await
-        .unwrap()
+    query_value(&pair.payments_db, "SELECT count(*) FROM dead_letters").await
 }
 
 /// A key stands for one request: a repeated request has the same bytes.
@@ -331,14 +329,9 @@ async fn no_transaction_is_open_while_the_gateway_is_called() {
         .start()
         .await;
     let assert_no_transaction = async |calls: usize| {
-        eventually(
-            WAIT_TIMEOUT,
-            "the gateway is called",
-            async || match gateway.calls().len() {
-                count if count == calls => Ok(()),
-                count => Err(count),
-            },
-        )
+        await_eq("the gateway is called", calls, async || {
+            gateway.calls().len()
+        })
         .await;
         // A background task may be in a short transaction at any moment. One around the call would
         // stay open until PostgreSQL ends it after 30 seconds, so this wait must be shorter.
@@ -348,11 +341,8 @@ async fn no_transaction_is_open_while_the_gateway_is_called() {
             Duration::from_secs(15),
             "no transaction is open",
             async || {
-                let open: i64 = sqlx::query_scalar(open)
-                    .fetch_one(&pair.payments_db)
-                    .await?;
-                anyhow::ensure!(open == 0, "{open} are open");
-                Ok(())
+                let open: i64 = query_value(&pair.payments_db, open).await;
+                (open == 0).ok_or(open)
             },
         )
         .await;
@@ -378,12 +368,8 @@ async fn an_order_cancelled_while_it_is_charged_gets_its_money_back() {
     let pair = pair(gateway.url()).start().await;
     gateway.hold();
     let orders = place_all(&pair, [100, 700]).await;
-    eventually(WAIT_TIMEOUT, "a charge is in flight", async || {
-        if gateway.calls().is_empty() {
-            Err("no request")
-        } else {
-            Ok(())
-        }
+    await_eq("a charge is in flight", false, async || {
+        gateway.calls().is_empty()
     })
     .await;
     for order in &orders {
@@ -458,12 +444,7 @@ async fn without_its_gateway_the_service_starts_and_serves_reads_and_an_operator
         "OrderCreated handler of consumer payment-service of ORDERS",
     )
     .await;
-    assert_eq!(
-        send(http_client().get(service.admin_url("/health/ready")))
-            .await
-            .status,
-        200
-    );
+    assert_eq!(get_admin(service, "/health/ready").await.status, 200);
     assert_eq!(pair.payment_of(orders[0].id).await, None);
 
     let ctl = payments_ctl(&pair);

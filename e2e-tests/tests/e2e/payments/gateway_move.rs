@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use e2e_tests::{MockGateway, Pair, Reply, Service};
 use test_support::outboxctl::{CtlOutput, capture};
-use test_support::processes::run_to_end;
-use test_support::requests::try_send;
+use test_support::processes::{await_metric, await_readiness, run_to_end};
 use test_support::rows::run;
-use test_support::{Postgres, await_rows, eventually, free_port, http_client, private_folder};
+use test_support::{Postgres, await_rows, free_port, private_folder};
 use uuid::Uuid;
 
 use super::money::pair;
@@ -52,17 +51,6 @@ async fn confirm_move(pair: &Pair, gateway_url: &str, flags: &[&str]) -> CtlOutp
     let arguments = [&["confirm-move"], flags].concat();
     let settings = [("DATABASE_URL", &*pair.payments_url), (URL, gateway_url)];
     capture(run_to_end("payment-service", &arguments, &settings).await)
-}
-
-/// Waits until `/health/ready` has this status, and a body with this text.
-pub async fn await_readiness(service: &Service, status: u16, text: &str) {
-    eventually(WAIT_TIMEOUT, text, async || {
-        let ready = try_send(http_client().get(service.admin_url("/health/ready"))).await;
-        let ready = ready.map_err(|error| error.to_string())?;
-        let fits = ready.status == status && ready.body.contains(text);
-        fits.ok_or(ready.body)
-    })
-    .await;
 }
 
 /// Waits until the order's event has failed for this reason, more often than a dead letter takes.
@@ -296,8 +284,40 @@ async fn a_mistyped_later_key_keeps_its_instance_unready_and_cannot_be_confirmed
         .await;
         let output =
             capture(run_to_end("payment-service", &["confirm-move", "--yes"], &settings).await);
-        assert!(output.code == 1 && output.err.contains("401"), "{output:?}");
+        output.assert_err(1, "401");
     }
+}
+
+#[tokio::test]
+async fn a_mistyped_key_in_a_file_leaves_running_instances_ready_and_raises_the_alert() {
+    let gateway = MockGateway::start(|_| Reply::Done).await;
+    let gateway = gateway.with_api_key("right");
+    let folder = private_folder("key").unwrap();
+    let file = folder.path().join("key");
+    std::fs::write(&file, "right").unwrap();
+    let key = format!("file:{}", file.display());
+    let pair = pair(&gateway).payment_setting("GATEWAY_API_KEY", &key);
+    let pair = pair.instances(1, 2).start().await;
+    paid(&pair).await;
+
+    std::fs::write(&file, "rihgt").unwrap();
+    let order = pair.place(100, "EUR").await.id;
+    await_waiting(&pair, order, "401").await;
+    for service in &pair.payments {
+        await_unhealthy(service, "payment gateway").await;
+        await_readiness(service, 200, "ready").await;
+        await_metric(service, "gateway_wrong_key 1").await;
+    }
+    let new = start(&pair, &[(URL, gateway.url()), ("GATEWAY_API_KEY", &key)]).await;
+    await_readiness(&new, 503, "Correct GATEWAY_API_KEY").await;
+    assert_eq!(gateway.charges().len(), 1);
+
+    std::fs::write(&file, "right").unwrap();
+    pair.await_status(order, "paid").await;
+    await_metric(&pair.payments[0], "gateway_wrong_key 0").await;
+
+    std::fs::remove_file(&file).unwrap();
+    await_metric(&pair.payments[0], "gateway_wrong_key 1").await;
 }
 
 #[tokio::test]
@@ -372,10 +392,7 @@ async fn a_gateway_that_does_not_answer_stops_no_start_and_proves_nothing() {
     await_unhealthy(service, "payment gateway").await;
     await_readiness(service, 200, "ready").await;
     let undecided = confirm_move(&pair, gateway.url(), &["--yes"]).await;
-    assert!(
-        undecided.code == 1 && undecided.err.contains("403"),
-        "{undecided:?}"
-    );
+    undecided.assert_err(1, "403");
 
     gateway.allow_look_ups();
     pair.await_status(order, "paid").await;
@@ -415,10 +432,7 @@ async fn a_copy_for_staging_can_move_to_the_sandbox_unless_a_loss_is_open() {
                 VALUES (gen_random_uuid(), 'outbox_rolled_back', 'PAYMENTS', 1, 1, 1)";
     run(db, loss).await;
     let refused = confirm_move(&pair, "sandbox", &["--yes"]).await;
-    assert!(
-        refused.code == 1 && refused.err.contains("lost changes"),
-        "{refused:?}"
-    );
+    refused.assert_err(1, "lost changes");
     run(db, "DELETE FROM data_loss_incidents").await;
 
     let staging = start(&pair, &SANDBOX).await;
@@ -488,7 +502,7 @@ async fn a_move_from_a_gateway_that_does_not_answer_charges_nobody_twice() {
             &in_doubt.to_string(),
             conclusion,
         ] {
-            assert!(output.code == 0 && output.out.contains(text), "{output:?}");
+            output.assert_out(0, text);
         }
     }
     // The old gateway is back, and knows all stored charges. Its instance must not take over again.

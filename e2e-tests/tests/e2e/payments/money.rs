@@ -7,9 +7,11 @@ use std::time::Duration;
 use e2e_tests::{Call, MockGateway, Pair, PairBuilder, Reply, Service};
 use serde_json::{Value, json};
 use test_support::outboxctl::{CtlOutput, capture, kinds};
-use test_support::requests::{send, try_send};
+use test_support::processes::get_admin;
+use test_support::requests::try_send;
 use test_support::rows::run;
-use test_support::{Postgres, await_rows, eventually, http_client, program};
+use test_support::sql::{query_values, run_with};
+use test_support::{Postgres, await_eq, await_rows, eventually, http_client, program};
 use tokio::process::Command;
 use uuid::Uuid;
 
@@ -178,10 +180,7 @@ async fn a_total_that_no_payment_can_have_is_not_charged() {
 async fn refuse_payments_of(pair: &Pair, amount: i64) {
     let constraint =
         format!("ALTER TABLE payments ADD CONSTRAINT refused CHECK (amount <> {amount})");
-    sqlx::query(sqlx::AssertSqlSafe(constraint))
-        .execute(&pair.payments_db)
-        .await
-        .unwrap();
+    run(&pair.payments_db, &constraint).await;
 }
 
 pub async fn allow_payments(pair: &Pair) {
@@ -286,11 +285,7 @@ async fn a_failed_look_up_declines_an_old_dead_letter_unless_the_deadline_is_rai
 
 /// Waits until the order has exactly one charge, with this status.
 async fn await_charge(gateway: &MockGateway, order: Uuid, status: &str) {
-    eventually(WAIT_TIMEOUT, status, async || {
-        let statuses = gateway.statuses_of(order);
-        (statuses == [status]).ok_or(statuses)
-    })
-    .await;
+    await_eq(status, [status], async || gateway.statuses_of(order)).await;
 }
 
 /// The gateway still replays its first response, which says `captured`.
@@ -373,11 +368,7 @@ async fn a_charge_is_reported_if_its_order_gets_another_payment_during_a_crash()
     let payment =
         "INSERT INTO payments (id, order_id, status, amount, currency, charge_id, version)
                    VALUES (gen_random_uuid(), $1, 'captured', 100, 'EUR', 'another', 1)";
-    sqlx::query(payment)
-        .bind(order)
-        .execute(&pair.payments_db)
-        .await
-        .unwrap();
+    run_with(&pair.payments_db, payment, order).await;
     pair.payments[0]
         .restart_without_crash_point()
         .await
@@ -404,10 +395,7 @@ async fn audit_compares_every_charge_with_its_payment() {
     // Gateways without a list.
     for url in [&pair.orders[0].url(""), "sandbox"] {
         let unsupported = audit_charges(&pair, url, &[]).await;
-        assert!(
-            unsupported.code == 3 && unsupported.out.contains("does not list its charges"),
-            "{unsupported:?}"
-        );
+        unsupported.assert_out(3, "does not list its charges");
     }
 
     // The gateway has a charge without a payment, lacks the charge of one payment, and has another
@@ -425,20 +413,14 @@ async fn audit_compares_every_charge_with_its_payment() {
         .unwrap()
         .error_for_status()
         .unwrap();
-    let payments: Vec<Uuid> = sqlx::query_scalar("SELECT id FROM payments ORDER BY id")
-        .fetch_all(&pair.payments_db)
-        .await
-        .unwrap();
+    let payments: Vec<Uuid> =
+        query_values(&pair.payments_db, "SELECT id FROM payments ORDER BY id").await;
     for (change, payment) in [
         ("charge_id = 'gone'", payments[1]),
         ("amount = 1", payments[2]),
     ] {
         let change = format!("UPDATE payments SET {change} WHERE id = $1");
-        sqlx::query(sqlx::AssertSqlSafe(change))
-            .bind(payment)
-            .execute(&pair.payments_db)
-            .await
-            .unwrap();
+        run_with(&pair.payments_db, &change, payment).await;
     }
     let audit = audit_charges(&pair, gateway.url(), &["--json"]).await;
     let found = kinds(&audit.json());
@@ -462,10 +444,7 @@ async fn a_charge_whose_payment_is_stored_is_never_refunded() {
         ALTER TABLE charge_intents DISABLE TRIGGER USER;
         INSERT INTO charge_intents (payment_id, order_id, amount, currency, aggregate_id, aggregate_sequence)
         SELECT id, order_id, amount, currency, order_id, 1 FROM payments";
-    sqlx::raw_sql(left_over)
-        .execute(&pair.payments_db)
-        .await
-        .unwrap();
+    run(&pair.payments_db, left_over).await;
     await_rows(
         &pair.payments_db,
         "SELECT count(*) FROM charge_intents",
@@ -597,7 +576,7 @@ async fn a_release_that_cannot_store_a_payment_is_never_ready() {
     run(&pair.payments_db, "ALTER TABLE payments DROP shop").await;
     service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
     assert!(gateway.calls().is_empty() && gateway.look_ups().is_empty());
-    let metrics = send(http_client().get(service.admin_url("/metrics"))).await;
+    let metrics = get_admin(service, "/metrics").await;
     let no_payment = r#"outbox_appended_total{event_type="PaymentCaptured"} 0"#;
     assert!(metrics.body.contains(no_payment), "{metrics:?}");
 }

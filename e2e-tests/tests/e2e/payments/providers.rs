@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use e2e_tests::{Call, MockGateway, Pair, PairBuilder, Reply};
 use test_support::outboxctl::kinds;
-use test_support::rows::run;
-use test_support::{Postgres, await_rows, eventually, http_client};
+use test_support::sql::{query_value, run};
+use test_support::{Postgres, await_eq, await_rows, eventually, http_client};
 use uuid::Uuid;
 
 use super::disputes::look_up_until;
@@ -42,14 +42,9 @@ async fn await_payment(pair: &Pair, order: Uuid, status_and_reason: &str) {
 }
 
 pub async fn await_statuses(gateway: &MockGateway, order: Uuid, expected: &[&str]) {
-    eventually(
-        WAIT_TIMEOUT,
-        &format!("the gateway has {expected:?}"),
-        async || {
-            let statuses = gateway.statuses_of(order);
-            (statuses == expected).ok_or(statuses)
-        },
-    )
+    await_eq("the gateway agrees", expected, async || {
+        gateway.statuses_of(order)
+    })
     .await;
 }
 
@@ -510,7 +505,12 @@ async fn a_write_off_ends_the_look_ups_that_keep_failing() {
 
     write_off(&pair, pair.payment_of(order).await.unwrap().id).await;
 
-    let left =
-        "SELECT event_type FROM parked_events UNION ALL SELECT event_type FROM inbox_timeouts";
-    await_rows(&pair.payments_db, left, &[]).await;
+    let half_an_hour_passes = "UPDATE inbox_timeouts
+        SET payload = convert_to(jsonb_set(convert_from(payload, 'UTF8')::jsonb, '{errors}', '11')::text, 'UTF8')";
+    let left = "SELECT count(*) + (SELECT count(*) FROM inbox_timeouts) FROM parked_events";
+    await_eq("no look-up is left", 0, async || {
+        run(&pair.payments_db, half_an_hour_passes).await;
+        query_value::<i64>(&pair.payments_db, left).await
+    })
+    .await;
 }

@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use aws_lc_rs::hmac;
 use e2e_tests::{MockGateway, Pair, PairBuilder, Reply};
 use serde_json::json;
-use test_support::requests::{send, send_repeating_503};
+use test_support::processes::{await_log_line, get_admin};
+use test_support::requests::send_repeating_503;
 use test_support::{await_rows, eventually, http_client};
 use uuid::Uuid;
 
@@ -75,11 +76,13 @@ async fn refused_webhooks_cause_one_warning_and_leave_the_service_healthy() {
     for _ in 0..70 {
         assert_eq!(post(&pair, "[]", "another secret").await, 400);
     }
-    assert_eq!(post(&pair, &" ".repeat(64 * 1024 + 1), SECRET).await, 413);
+    let largest = "[]".to_owned() + &" ".repeat(1024 * 1024 - 2);
+    assert_eq!(post(&pair, &largest, SECRET).await, 200);
+    assert_eq!(post(&pair, &(largest + " "), SECRET).await, 413);
 
     // A slow ping of the database may fail one check, but no response may mention the webhooks.
     eventually(WAIT_TIMEOUT, "the service is healthy", async || {
-        let health = send(http_client().get(service.admin_url("/health/status"))).await;
+        let health = get_admin(service, "/health/status").await;
         assert!(
             !health.body.to_lowercase().contains("webhook"),
             "{health:?}"
@@ -88,11 +91,7 @@ async fn refused_webhooks_cause_one_warning_and_leave_the_service_healthy() {
     })
     .await;
     // A process that ends does not wait long for a slow disk, so it could lose the warning.
-    eventually(WAIT_TIMEOUT, "the warning is logged", async || {
-        let log = service.log();
-        log.contains("at most 64 KiB").ok_or(log)
-    })
-    .await;
+    await_log_line(service, &["too large or too slow"]).await;
     // The log is complete only when the process has ended.
     service.terminate(WAIT_TIMEOUT).await.unwrap();
     let log = service.log();

@@ -8,14 +8,17 @@ use futures::future::join_all;
 use reqwest::Url;
 use sqlx::{AssertSqlSafe, Connection, PgConnection, PgPool};
 use test_support::outboxctl::Ctl;
-use test_support::processes::assert_startup_error;
+use test_support::processes::{assert_startup_error, await_log_line, get_admin};
 use test_support::rows::run;
-use test_support::{Nats, Pooler, await_rows, eventually, http_client, new_database};
+use test_support::sql::query_values;
+use test_support::{
+    Nats, Pooler, assert_contains, await_rows, eventually, http_client, new_database,
+};
 use uuid::Uuid;
 
 use super::settings::{databases_of_a_role, orders_are_paid, pair_with};
 use crate::support::WAIT_TIMEOUT;
-use crate::support::http::{new_key, order_of, send};
+use crate::support::http::{order_of, post_order, send};
 use crate::support::orders::place_at_first_try;
 
 const CLIENTS: usize = 20;
@@ -25,18 +28,10 @@ const CONNECTIONS: &str = "SELECT count(*) FROM pg_stat_activity WHERE datname =
 /// Each client places orders until `is_done`. Returns the orders, and the number of other
 /// responses.
 async fn load(services: &[Service], is_done: impl Fn() -> bool) -> (BTreeSet<Uuid>, usize) {
-    let http = http_client();
     let clients = services.iter().cycle().take(CLIENTS).map(async |service| {
         let mut responses = Vec::new();
         while !is_done() {
-            responses.push(
-                send(
-                    http.post(service.url("/orders"))
-                        .headers(new_key())
-                        .json(&order_of(Uuid::new_v4())),
-                )
-                .await,
-            );
+            responses.push(send(post_order(service, &order_of(Uuid::new_v4()))).await);
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         responses
@@ -116,13 +111,7 @@ async fn at_a_connection_limit_the_instances_are_slower_and_keep_working() {
 
     for service in pair.orders.iter().chain([third]) {
         let order = eventually(WAIT_TIMEOUT, "each instance takes orders", async || {
-            let response = send(
-                http_client()
-                    .post(service.url("/orders"))
-                    .headers(new_key())
-                    .json(&order_of(Uuid::new_v4())),
-            )
-            .await;
+            let response = send(post_order(service, &order_of(Uuid::new_v4()))).await;
             if response.status == 201 {
                 Ok(response.json())
             } else {
@@ -139,10 +128,7 @@ async fn at_a_connection_limit_the_instances_are_slower_and_keep_working() {
 async fn an_idle_instance_holds_at_most_four_connections() {
     let pair = Pair::builder().setting("DATABASE_POOL", "20").start().await;
     let mut lock = pair.orders_db.begin().await.unwrap();
-    sqlx::query("LOCK TABLE orders")
-        .execute(&mut *lock)
-        .await
-        .unwrap();
+    run(&mut *lock, "LOCK TABLE orders").await;
     let burst = join_all((0..CLIENTS).map(|_| pair.place_with_retries(100)));
     let release = async {
         await_rows(
@@ -198,13 +184,7 @@ async fn the_pair_works_through_a_pooler_and_leaves_nothing_in_its_sessions() {
             .await
             .unwrap();
         orders_are_paid(&pair).await;
-        eventually(WAIT_TIMEOUT, "the relay says that it polls", async || {
-            relay
-                .log()
-                .contains("LISTEN needs a direct connection")
-                .ok_or(relay.log_tail())
-        })
-        .await;
+        await_log_line(&relay, &["LISTEN needs a direct connection"]).await;
 
         let ctl = Ctl::at(&urls[0], pair.nats.url()).with_peer(&urls[1]);
         for _ in 0..10 {
@@ -221,11 +201,8 @@ async fn the_pair_works_through_a_pooler_and_leaves_nothing_in_its_sessions() {
             let mut client = PgConnection::connect_with(&options.extra_float_digits(None))
                 .await
                 .unwrap();
-            sqlx::raw_sql("BEGIN").execute(&mut client).await.unwrap();
-            let state: Vec<String> = sqlx::query_scalar(SESSION_STATE)
-                .fetch_all(&mut client)
-                .await
-                .unwrap();
+            run(&mut client, "BEGIN").await;
+            let state: Vec<String> = query_values(&mut client, SESSION_STATE).await;
             assert_eq!(state, [""; 0], "{mode}");
             clients.push(client);
         }
@@ -258,10 +235,7 @@ async fn a_pooler_that_loses_prepared_statements_is_refused() {
         }
         for _ in 0..5 {
             let status = Ctl::at(&url, nats.url()).run(&["status"]).await;
-            assert!(
-                status.code == 1 && status.err.contains("max_prepared_statements above 0"),
-                "{status:?}"
-            );
+            status.assert_err(1, "max_prepared_statements above 0");
         }
     }
 }
@@ -284,10 +258,7 @@ async fn a_pooler_without_support_is_refused_although_its_sessions_are_unused() 
         db.close().await;
 
         let status = Ctl::at(&url, nats.url()).run(&["status"]).await;
-        assert!(
-            status.err.contains("max_prepared_statements above 0"),
-            "{status:?}"
-        );
+        assert_contains(&status.err, &["max_prepared_statements above 0"]);
     }
 }
 
@@ -339,7 +310,7 @@ mod nightly {
         let mut seen = BTreeSet::new();
         let checks = async {
             while Instant::now() < until {
-                let response = send(http.get(service.admin_url("/health/ready"))).await;
+                let response = get_admin(&service, "/health/ready").await;
                 assert_eq!(response.status, 200, "{response:?}");
                 seen.extend(sessions().await);
                 tokio::time::sleep(Duration::from_millis(100)).await;

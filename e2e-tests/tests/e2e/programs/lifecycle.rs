@@ -8,13 +8,15 @@ use futures::future::join_all;
 use rustix::process::Signal;
 use sqlx::{Connection, PgConnection};
 use test_support::processes::{
-    FAST_EXIT_TIMEOUT, UNREACHABLE_DATABASE, run_to_end, startup_error, text, time_to_exit,
+    FAST_EXIT_TIMEOUT, UNREACHABLE_DATABASE, await_log_line, run_to_end, startup_error, text,
+    time_to_exit,
 };
-use test_support::{Nats, Postgres, eventually, free_port, http_client};
+use test_support::sql::run;
+use test_support::{Nats, Postgres, await_eq, free_port, http_client, new_database};
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::http::{new_key, order_of, raw_post, send, send_raw, start_without_broker};
+use crate::support::http::{order_of, post_order, raw_post, send, send_raw, start_without_broker};
 
 #[tokio::test]
 async fn an_invalid_setting_of_payment_service_is_one_line_that_names_it() {
@@ -160,17 +162,8 @@ async fn a_rolling_update_behind_a_load_balancer_fails_no_request() {
             );
             service.restart().await.unwrap();
             service.wait_until_ready(WAIT_TIMEOUT).await.unwrap();
-            eventually(
-                WAIT_TIMEOUT,
-                "the load balancer sees the new instance",
-                async || {
-                    is_ready
-                        .iter()
-                        .all(|ready| ready.load(Ordering::Relaxed))
-                        .ok_or(())
-                },
-            )
-            .await;
+            let all_ready = async || is_ready.iter().all(|ready| ready.load(Ordering::Relaxed));
+            await_eq("the load balancer sees the new instance", true, all_ready).await;
         }
     };
     tokio::select! {
@@ -185,13 +178,7 @@ async fn a_rolling_update_behind_a_load_balancer_fails_no_request() {
 async fn five_replicas_of_each_service_can_start_at_once() {
     let pair = Pair::builder().own_servers().instances(5, 5).start().await;
     let orders = join_all(pair.orders.iter().map(async |replica| {
-        let placed = send(
-            http_client()
-                .post(replica.url("/orders"))
-                .headers(new_key())
-                .json(&order_of(Uuid::new_v4())),
-        )
-        .await;
+        let placed = send(post_order(replica, &order_of(Uuid::new_v4()))).await;
         assert_eq!(placed.status, 201, "{placed:?}");
         placed.json()["id"].as_str().unwrap().parse().unwrap()
     }));
@@ -225,12 +212,7 @@ async fn migrate_reads_only_its_own_settings() {
 /// During an upgrade, another role may migrate later than the new instances start.
 #[tokio::test]
 async fn a_service_waits_for_the_migrations_of_its_release() {
-    let database = Postgres::shared()
-        .await
-        .unwrap()
-        .create_database("migrated")
-        .await
-        .unwrap();
+    let database = new_database("migrated").await.unwrap();
     let broker = format!("nats://127.0.0.1:{}", free_port());
     let settings = [
         ("DATABASE_URL", database.as_str()),
@@ -246,10 +228,7 @@ async fn a_service_waits_for_the_migrations_of_its_release() {
     let mut db = PgConnection::connect(&database).await.unwrap();
     let hide_migration = "CREATE TABLE later AS SELECT * FROM _sqlx_migrations WHERE version = 2;
                   DELETE FROM _sqlx_migrations WHERE version = 2";
-    sqlx::raw_sql(hide_migration)
-        .execute(&mut db)
-        .await
-        .unwrap();
+    run(&mut db, hide_migration).await;
     let service = Service::start("payment-service", &settings).await.unwrap();
     let is_waiting = async || {
         let ready = http_client()
@@ -260,27 +239,14 @@ async fn a_service_waits_for_the_migrations_of_its_release() {
             .await?;
         reqwest::Result::Ok(ready.contains("the migration 0002 (charge intents) has not run"))
     };
-    eventually(
-        WAIT_TIMEOUT,
-        "it says for what it waits",
-        async || match is_waiting().await {
-            Ok(true) => Ok(()),
-            other => Err(other),
-        },
-    )
+    await_eq("it says for what it waits", Some(true), async || {
+        is_waiting().await.ok()
+    })
     .await;
-    sqlx::raw_sql("INSERT INTO _sqlx_migrations SELECT * FROM later")
-        .execute(&mut db)
-        .await
-        .unwrap();
-    eventually(
-        WAIT_TIMEOUT,
-        "it waits no longer",
-        async || match is_waiting().await {
-            Ok(false) => Ok(()),
-            other => Err(other),
-        },
-    )
+    run(&mut db, "INSERT INTO _sqlx_migrations SELECT * FROM later").await;
+    await_eq("it waits no longer", Some(false), async || {
+        is_waiting().await.ok()
+    })
     .await;
 }
 
@@ -305,27 +271,11 @@ async fn the_stream_of_the_other_service_is_waited_for() {
         service
     };
     let payments = start("payment-service", &settings).await;
-    eventually(
-        WAIT_TIMEOUT,
-        "the log names the missing stream",
-        async || {
-            payments
-                .log()
-                .contains("stream ORDERS does not exist")
-                .ok_or_else(|| payments.log_tail())
-        },
-    )
-    .await;
+    await_log_line(&payments, &["stream ORDERS does not exist"]).await;
     settings[0].1 = postgres.create_database_of("order-service").await.unwrap();
     let orders = start("order-service", &settings).await;
     let api = Api::new(&orders, &payments);
     let order = api.place(uuid::Uuid::new_v4(), 100, "EUR").await.unwrap();
-    eventually(WAIT_TIMEOUT, "it is paid", async || {
-        let order = api
-            .order(order.id)
-            .await
-            .map_err(|error| error.to_string())?;
-        (order.status == "paid").ok_or(order.status)
-    })
-    .await;
+    let status = async || Some(api.order(order.id).await.ok()?.status);
+    await_eq("it is paid", Some("paid".to_owned()), status).await;
 }

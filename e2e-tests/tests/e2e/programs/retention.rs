@@ -1,15 +1,16 @@
 //! Retention removes finished rows when they are old enough, and never unfinished ones.
 
-use sqlx::{Connection, PgConnection};
-use test_support::rows::{insert_events, insert_processed, insert_published};
-use test_support::{eventually, http_client};
+use sqlx::{Connection, PgConnection, PgPool};
+use test_support::processes::await_unhealthy;
+use test_support::rows::{insert_events, insert_processed, insert_published, run};
+use test_support::sql::query_value;
+use test_support::{await_count, await_eq, http_client};
 use uuid::Uuid;
 
-use crate::support::WAIT_TIMEOUT;
 use crate::support::http::{order_of, start_without_broker};
 
 async fn count(db: &mut PgConnection, sql: &'static str) -> i64 {
-    sqlx::query_scalar(sql).fetch_one(db).await.unwrap()
+    query_value(db, sql).await
 }
 
 #[tokio::test]
@@ -56,12 +57,12 @@ async fn retention_removes_old_finished_rows_and_never_unfinished_ones() {
         )
         INSERT INTO outbox_deliveries (event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at)
         SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, created_at FROM event";
-    sqlx::query(follower).execute(&mut db).await.unwrap();
+    run(&mut db, follower).await;
     insert_processed(&mut db, 3, "23 days").await;
     insert_processed(&mut db, 2, "21 days").await;
     let sequence =
         "INSERT INTO inbox_sequences VALUES ('test', '/things', 'thing', gen_random_uuid(), 1)";
-    sqlx::query(sequence).execute(&mut db).await.unwrap();
+    run(&mut db, sequence).await;
     for key in ["old", "young"] {
         let order = http_client()
             .post(service.url("/orders"))
@@ -80,10 +81,10 @@ async fn retention_removes_old_finished_rows_and_never_unfinished_ones() {
     insert_published(&mut db, 1, "31 days").await;
     let undecided = "INSERT INTO recovered_events (event_id)
                      SELECT event_id FROM outbox_deliveries WHERE published_at < now() - interval '30.5 days'";
-    sqlx::query(undecided).execute(&mut db).await.unwrap();
+    run(&mut db, undecided).await;
     let age_key =
         "UPDATE idempotency_keys SET created_at = now() - interval '25 hours' WHERE key = 'old'";
-    sqlx::query(age_key).execute(&mut db).await.unwrap();
+    run(&mut db, age_key).await;
 
     // It cleans when it starts, and every minute.
     service.kill().await.unwrap();
@@ -93,11 +94,8 @@ async fn retention_removes_old_finished_rows_and_never_unfinished_ones() {
         "SELECT (SELECT count(*) FROM outbox_deliveries WHERE published_at < now() - interval '14 days') - 1
                      + (SELECT count(*) FROM processed_events WHERE processed_at < now() - interval '22 days')
                      + (SELECT count(*) FROM idempotency_keys WHERE created_at < now() - interval '1 day')";
-    eventually(WAIT_TIMEOUT, "what is old is gone", async || {
-        match count(&mut db, remaining).await {
-            0 => Ok(()),
-            remaining => Err(remaining),
-        }
+    await_eq("what is old is gone", 0, async || {
+        count(&mut db, remaining).await
     })
     .await;
     let unpublished = "SELECT count(*) FROM outbox_deliveries JOIN outbox_events USING (event_id)
@@ -145,4 +143,21 @@ async fn retention_removes_old_finished_rows_and_never_unfinished_ones() {
         2,
         "an order outlives its key"
     );
+}
+
+#[tokio::test]
+async fn a_foreign_key_to_an_old_event_is_reported_and_stops_no_other_table() {
+    let (service, database) = start_without_broker("order-service", &[]).await;
+    service.kill().await.unwrap();
+    let db = PgPool::connect(&database).await.unwrap();
+    insert_published(&mut db.acquire().await.unwrap(), 1, "30 days").await;
+    insert_processed(&mut db.acquire().await.unwrap(), 2_500, "23 days").await;
+    let point = "CREATE TABLE notes (event_id uuid REFERENCES outbox_events);
+                 INSERT INTO notes SELECT event_id FROM outbox_events";
+    run(&db, point).await;
+
+    service.restart().await.unwrap();
+
+    await_count(&db, "SELECT count(*) FROM processed_events", 0).await;
+    await_unhealthy(&service, "retention").await;
 }

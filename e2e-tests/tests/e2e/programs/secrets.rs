@@ -9,6 +9,7 @@ use reqwest::Url;
 use sqlx::PgPool;
 use test_support::collector::Collector;
 use test_support::outboxctl::{Ctl, published_outbox};
+use test_support::processes::await_log_line;
 use test_support::rows::run;
 use test_support::ui_server::UiServer;
 use test_support::{Nats, Postgres, await_rows, eventually, http_client, private_folder};
@@ -33,14 +34,6 @@ fn with_login(url: &str, user: &str) -> String {
 #[track_caller]
 fn assert_absent(secret: &str, log: &str) {
     assert_eq!(log.lines().find(|line| line.contains(secret)), None);
-}
-
-async fn await_log(program: &Service, text: &str) {
-    eventually(WAIT_TIMEOUT, text, async || {
-        ensure!(program.log().contains(text), "it is not in the log");
-        Ok(())
-    })
-    .await;
 }
 
 #[tokio::test]
@@ -92,8 +85,8 @@ async fn programs_at_work_log_no_secret() {
     assert_eq!(UiServer::status(page).await, 200);
     assert_absent(MARKER, &ui.into_log().await);
     for service in [&pair.orders[0], &pair.payments[0]] {
-        await_log(service, "the trace receiver takes no spans").await;
-        await_log(service, "write operation: CONNECT").await;
+        await_log_line(service, &["the trace receiver takes no spans"]).await;
+        await_log_line(service, &["write operation: CONNECT"]).await;
         assert_absent(MARKER, &service.log());
     }
 }
@@ -147,7 +140,7 @@ async fn no_payload_and_no_bearer_token_is_logged_or_exported_in_any_encoding() 
         pair.orders[0].restart().await.unwrap();
         pair.orders[0].wait_until_ready(WAIT_TIMEOUT).await.unwrap();
         for service in [&pair.orders[0], &pair.payments[0]] {
-            await_log(service, &level.to_uppercase()).await;
+            await_log_line(service, &[&level.to_uppercase()]).await;
             for encoded in &encodings {
                 assert_absent(encoded, &service.log());
             }
@@ -178,8 +171,8 @@ async fn a_row_that_the_database_refuses_is_not_logged() {
     let customer = Uuid::new_v4();
     pair.api.place(customer, 100, "EUR").await.unwrap();
 
-    await_log(service, "the handler failed").await;
-    await_log(service, "violates check constraint").await;
+    await_log_line(service, &["the handler failed"]).await;
+    await_log_line(service, &["violates check constraint"]).await;
     assert_absent(&customer.to_string(), &service.log());
 }
 
@@ -248,7 +241,7 @@ async fn a_database_url_that_is_refused_is_not_logged() {
     ] {
         let settings = [("RUST_LOG", EVERYTHING), ("DATABASE_URL", &url)];
         let service = Service::start("order-service", &settings).await.unwrap();
-        await_log(&service, "order-service: DATABASE_URL: ").await;
+        await_log_line(&service, &["order-service: DATABASE_URL: "]).await;
         assert_absent(MARKER, &service.log());
     }
 }

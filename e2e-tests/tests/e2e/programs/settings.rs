@@ -10,11 +10,12 @@ use sqlx::PgPool;
 use test_support::outboxctl::Ctl;
 use test_support::processes::assert_startup_error;
 use test_support::rows::run;
-use test_support::{Nats, Postgres, eventually, http_client};
+use test_support::sql::query_value;
+use test_support::{Nats, Postgres, await_eq, http_client};
 use uuid::Uuid;
 
 use crate::support::WAIT_TIMEOUT;
-use crate::support::http::{new_key, order_of, send, start_without_broker};
+use crate::support::http::{order_of, post_order, send, start_without_broker};
 
 /// Some orders are paid, and one is refunded.
 pub async fn orders_are_paid(pair: &Pair) {
@@ -112,10 +113,7 @@ async fn the_settings_of_a_role_make_no_difference() {
                     AND datname = current_database() AND backend_start < now() - interval '1 second'";
     // They outlive the role's idle_session_timeout.
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let lasting: i64 = sqlx::query_scalar(sessions)
-        .fetch_one(&pair.orders_db)
-        .await
-        .unwrap();
+    let lasting: i64 = query_value(&pair.orders_db, sessions).await;
     assert!(lasting > 0);
 }
 
@@ -175,14 +173,9 @@ async fn order_service(database: &str, nats: &Nats) -> Service {
 #[tokio::test]
 async fn a_row_of_a_newer_release_is_a_500_that_is_logged_once() {
     let (service, database) = start_without_broker("order-service", &[]).await;
-    let order = send(
-        http_client()
-            .post(service.url("/orders"))
-            .headers(new_key())
-            .json(&order_of(Uuid::new_v4())),
-    )
-    .await
-    .json();
+    let order = send(post_order(&service, &order_of(Uuid::new_v4())))
+        .await
+        .json();
     let newer = "ALTER TABLE orders DROP CONSTRAINT orders_status_is_known; SET LOCAL orders.allow_change_without_event = on; UPDATE orders SET status = 'of_a_newer_release', version = 2";
     run(&PgPool::connect(&database).await.unwrap(), newer).await;
     let path = format!("/orders/{}", order["id"].as_str().unwrap());
@@ -193,15 +186,8 @@ async fn a_row_of_a_newer_release_is_a_500_that_is_logged_once() {
         !problem.to_string().contains("of_a_newer_release"),
         "{problem}"
     );
-    eventually(
-        WAIT_TIMEOUT,
-        "one line names the value",
-        async || match service.log().matches("of_a_newer_release").count() {
-            1 => Ok(()),
-            lines => Err(lines),
-        },
-    )
-    .await;
+    let lines = async || service.log().matches("of_a_newer_release").count();
+    await_eq("one line names the value", 1, lines).await;
 }
 
 #[tokio::test]
@@ -238,14 +224,7 @@ async fn a_release_runs_on_a_database_that_a_newer_one_has_migrated() {
 async fn a_durable_consumer_that_is_changed_under_the_pair_costs_no_event() {
     let pair = Pair::start().await;
     orders_are_paid(&pair).await;
-    let orders = pair
-        .nats
-        .jetstream()
-        .await
-        .unwrap()
-        .get_stream("ORDERS")
-        .await
-        .unwrap();
+    let orders = pair.nats.stream("ORDERS").await;
     let config = orders
         .consumer_info("payment-service")
         .await

@@ -118,3 +118,9 @@ pub fn new_key() -> HeaderMap {
 pub fn raw_post(body: &[u8], more_headers: &str) -> Vec<u8> {
     raw_request("POST /orders", body, more_headers)
 }
+
+/// A request that places `order` under a new key.
+pub fn post_order(service: &Service, order: &Value) -> RequestBuilder {
+    let request = http_client().post(service.url("/orders"));
+    request.headers(new_key()).json(order)
+}

@@ -112,18 +112,16 @@ pub async fn publish_event(
 pub async fn refuse_charges_of(pair: &Pair, amount: i64) {
     let constraint =
         format!("ALTER TABLE charge_intents ADD CONSTRAINT refused CHECK (amount <> {amount})");
-    sqlx::query(sqlx::AssertSqlSafe(constraint))
-        .execute(&pair.payments_db)
-        .await
-        .unwrap();
+    run(&pair.payments_db, &constraint).await;
 }
 
 /// Undoes [`refuse_charges_of`].
 pub async fn allow_charges(pair: &Pair) {
-    sqlx::query("ALTER TABLE charge_intents DROP CONSTRAINT refused")
-        .execute(&pair.payments_db)
-        .await
-        .unwrap();
+    run(
+        &pair.payments_db,
+        "ALTER TABLE charge_intents DROP CONSTRAINT refused",
+    )
+    .await;
 }
 
 /// Makes each insert of an order wait until the returned transaction ends, as a slow rule would. No

@@ -2,8 +2,9 @@
 //! a superuser.
 
 use e2e_tests::{Pair, PairBuilder};
-use sqlx::{AssertSqlSafe, Connection, PgConnection};
+use sqlx::{Connection, PgConnection};
 use test_support::Postgres;
+use test_support::sql::run;
 
 /// Starts a pair whose services connect as the role `services`, the owner of their databases.
 pub async fn start_as_services(postgres: &Postgres, builder: PairBuilder) -> Pair {
@@ -12,20 +13,16 @@ pub async fn start_as_services(postgres: &Postgres, builder: PairBuilder) -> Pai
         postgres.create_database("payments").await.unwrap(),
     );
     let mut admin = PgConnection::connect(&orders).await.unwrap();
-    sqlx::query("CREATE ROLE services LOGIN PASSWORD 'secret'")
-        .execute(&mut admin)
-        .await
-        .unwrap();
+    run(&mut admin, "CREATE ROLE services LOGIN PASSWORD 'secret'").await;
     let mut as_services = Vec::new();
     for url in [&orders, &payments] {
         let mut url: reqwest::Url = url.parse().unwrap();
         let name = url.path().trim_start_matches('/').to_owned();
-        sqlx::query(AssertSqlSafe(format!(
-            r#"ALTER DATABASE "{name}" OWNER TO services"#
-        )))
-        .execute(&mut admin)
-        .await
-        .unwrap();
+        run(
+            &mut admin,
+            &format!(r#"ALTER DATABASE "{name}" OWNER TO services"#),
+        )
+        .await;
         url.set_username("services").unwrap();
         url.set_password(Some("secret")).unwrap();
         as_services.push(url.to_string());

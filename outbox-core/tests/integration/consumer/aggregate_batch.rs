@@ -9,10 +9,13 @@ use outbox_core::nats::WireMessage;
 use outbox_core::{
     ExternalHandler, Handler, HandlerError, Handlers, Outbox, Received, Transaction,
 };
+use test_support::sql::query_value;
 use test_support::things::send_bursts_until;
 use uuid::Uuid;
 
-use crate::support::{Inbox, Instruction, Recorder, Transactions, message, retry_until_applied};
+use crate::support::{
+    Inbox, Instruction, Recorder, Transactions, deliver, message, retry_until_applied,
+};
 
 /// The recorder without its external call.
 struct Local;
@@ -47,7 +50,7 @@ fn messages(aggregate: Uuid, sequences: RangeInclusive<i64>) -> Vec<WireMessage>
 }
 
 async fn count(inbox: &Inbox, sql: &'static str) -> i64 {
-    sqlx::query_scalar(sql).fetch_one(&inbox.db).await.unwrap()
+    query_value(&inbox.db, sql).await
 }
 
 /// Counts the transactions in which the events of this aggregate have taken effect.
@@ -67,9 +70,9 @@ async fn consecutive_events_share_transactions_and_take_effect_once() {
     send_bursts_until("events share a transaction", 60, async |sequences| {
         last = *sequences.end();
         let events = messages(id, sequences);
-        consumer.deliver(&events).await.unwrap();
+        deliver(&consumer, &events).await;
         retry_until_applied(&inbox, &consumer, id, &Vec::from_iter(1..=last)).await;
-        assert_eq!(consumer.deliver(&events).await.unwrap(), [Duplicate; 60]);
+        assert_eq!(deliver(&consumer, &events).await, [Duplicate; 60]);
         transactions_of(&inbox, id).await < last
     })
     .await;
@@ -78,17 +81,11 @@ async fn consecutive_events_share_transactions_and_take_effect_once() {
         last
     );
     assert_eq!(
-        consumer
-            .deliver(&[message(id, last - 30, "apply")])
-            .await
-            .unwrap(),
+        deliver(&consumer, &[message(id, last - 30, "apply")]).await,
         [Dead]
     );
     assert_eq!(
-        consumer
-            .deliver(&[message(id, last + 1, "apply")])
-            .await
-            .unwrap(),
+        deliver(&consumer, &[message(id, last + 1, "apply")]).await,
         [Applied]
     );
 }
@@ -98,7 +95,7 @@ async fn events_with_an_external_call_get_a_transaction_each() {
     let inbox = Inbox::new().await.with(Transactions::Shared);
     let consumer = inbox.consumer();
     let id = Uuid::now_v7();
-    consumer.deliver(&messages(id, 1..=20)).await.unwrap();
+    deliver(&consumer, &messages(id, 1..=20)).await;
     retry_until_applied(&inbox, &consumer, id, &Vec::from_iter(1..=20)).await;
     assert_eq!(transactions_of(&inbox, id).await, 20);
 }
@@ -118,7 +115,7 @@ async fn a_bad_event_in_a_batch_holds_back_only_the_later_ones() {
         let mut events = messages(id, 1..=20);
         events[3] = message(id, 4, instruction);
         assert_eq!(
-            consumer.deliver(&events).await.unwrap()[4..],
+            deliver(&consumer, &events).await[4..],
             [Parked; 16],
             "{instruction}"
         );
@@ -133,7 +130,7 @@ async fn parked_events_form_a_batch_up_to_the_next_gap() {
     send_bursts_until("parked events share a transaction", 40, async |_| {
         let id = Uuid::now_v7();
         for sequences in [2..=40, 42..=43, 1..=1] {
-            consumer.deliver(&messages(id, sequences)).await.unwrap();
+            deliver(&consumer, &messages(id, sequences)).await;
         }
         retry_until_applied(&inbox, &consumer, id, &Vec::from_iter(1..=40)).await;
         assert_eq!(inbox.parked(id).await.len(), 2);
@@ -150,7 +147,7 @@ async fn two_instances_with_the_same_run_apply_it_once() {
     let events = messages(id, 1..=60);
     // The loser may time out on the aggregate's lock, and the broker would then redeliver.
     let _ = tokio::join!(one.deliver(&events), other.deliver(&events));
-    one.deliver(&events).await.unwrap();
+    deliver(&one, &events).await;
     retry_until_applied(&inbox, &one, id, &Vec::from_iter(1..=60)).await;
 }
 
@@ -158,11 +155,7 @@ async fn two_instances_with_the_same_run_apply_it_once() {
 async fn events_behind_a_gap_are_parked_together() {
     let inbox = Inbox::new().await;
     assert_eq!(
-        inbox
-            .consumer()
-            .deliver(&messages(Uuid::now_v7(), 2..=41))
-            .await
-            .unwrap(),
+        deliver(&inbox.consumer(), &messages(Uuid::now_v7(), 2..=41)).await,
         [Parked; 40]
     );
     assert_eq!(

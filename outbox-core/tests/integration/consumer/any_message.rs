@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use async_nats::jetstream::consumer::PullConsumer;
 use outbox_core::nats::WireMessage;
 use test_support::malformed::{self, RawMessage};
 use test_support::things::{TestOutbox, WAIT_TIMEOUT};
-use test_support::{Nats, eventually};
+use test_support::{Nats, await_eq, eventually};
 use tokio::runtime::Runtime;
 use uuid::Uuid;
 
@@ -20,15 +19,19 @@ async fn running(nats: &Nats) -> (TestOutbox, Inbox, Running) {
 }
 
 async fn await_all_acked(outbox: &TestOutbox) {
-    eventually(WAIT_TIMEOUT, "every message is acknowledged", async || {
-        let durable = outbox
-            .jetstream
-            .get_consumer_from_stream("test-service", &outbox.name.name)
-            .await;
-        let mut durable: PullConsumer = durable.map_err(|error| error.to_string())?;
-        let info = durable.info().await.map_err(|error| error.to_string())?;
-        (info.num_pending == 0 && info.num_ack_pending == 0).ok_or(format!("{info:?}"))
-    })
+    eventually(
+        WAIT_TIMEOUT,
+        "every message is acknowledged",
+        async || match outbox
+            .broker_stream()
+            .await
+            .consumer_info("test-service")
+            .await
+        {
+            Ok(info) if info.num_pending == 0 && info.num_ack_pending == 0 => Ok(()),
+            other => Err(other),
+        },
+    )
     .await;
 }
 
@@ -64,15 +67,8 @@ async fn a_message_the_client_cannot_read_is_a_dead_letter() {
         valid,
     ];
     malformed::publish(nats, &odd).await;
-    eventually(
-        WAIT_TIMEOUT,
-        "four are dead letters, and the last took effect",
-        async || {
-            let found = (inbox.dead_letters().await.len(), inbox.effects(id).await);
-            (found == (4, vec![1])).ok_or(found)
-        },
-    )
-    .await;
+    let found = async || (inbox.dead_letters().await.len(), inbox.effects(id).await);
+    await_eq("four are dead, and one took effect", (4, vec![1]), found).await;
     await_all_acked(&outbox).await;
     running.stop().await;
 }

@@ -4,11 +4,12 @@ use outbox_core::Outcome::{Applied, Dead, Duplicate};
 use outbox_core::nats::{MESSAGE_ID, WireMessage};
 use serde_json::json;
 use test_support::eventually;
+use test_support::sql::{query_value, run};
 use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain};
 use uuid::Uuid;
 
 use crate::support::{
-    Inbox, Transactions, message, message_with, test_with_both_choices, with_header,
+    Inbox, Transactions, deliver, message, message_with, test_with_both_choices, with_header,
 };
 
 test_with_both_choices!(a_second_delivery_has_no_second_effect);
@@ -18,22 +19,16 @@ async fn a_second_delivery_has_no_second_effect(transactions: Transactions) {
     let id = Uuid::now_v7();
     let event = message(id, 1, "apply");
     assert_eq!(
-        consumer
-            .deliver(std::slice::from_ref(&event))
-            .await
-            .unwrap(),
+        deliver(&consumer, std::slice::from_ref(&event)).await,
         [Applied]
     );
     assert_eq!(
-        consumer
-            .deliver(&[event.clone(), event.clone()])
-            .await
-            .unwrap(),
+        deliver(&consumer, &[event.clone(), event.clone()]).await,
         [Duplicate, Duplicate]
     );
     // By an operator's replay it comes under another message id.
     let replayed = with_header(event, MESSAGE_ID, Some("fresh"));
-    assert_eq!(consumer.deliver(&[replayed]).await.unwrap(), [Duplicate]);
+    assert_eq!(deliver(&consumer, &[replayed]).await, [Duplicate]);
     assert_eq!(inbox.effects(id).await, [1]);
 }
 
@@ -45,7 +40,7 @@ async fn the_same_event_twice_in_one_batch_has_one_effect(transactions: Transact
     let second = message(id, 2, "apply");
     let batch = [first.clone(), first.clone(), second.clone(), first, second];
     assert_eq!(
-        inbox.consumer().deliver(&batch).await.unwrap(),
+        deliver(&inbox.consumer(), &batch).await,
         [Applied, Duplicate, Applied, Duplicate, Duplicate]
     );
     assert_eq!(inbox.effects(id).await, [1, 2]);
@@ -57,15 +52,9 @@ async fn an_event_without_its_processed_id_is_still_known_by_its_sequence() {
     let consumer = inbox.consumer();
     let id = Uuid::now_v7();
     let events = [message(id, 1, "apply"), message(id, 2, "apply")];
-    consumer.deliver(&events).await.unwrap();
-    sqlx::query("DELETE FROM processed_events")
-        .execute(&inbox.db)
-        .await
-        .unwrap();
-    assert_eq!(
-        consumer.deliver(&events).await.unwrap(),
-        [Duplicate, Duplicate]
-    );
+    deliver(&consumer, &events).await;
+    run(&inbox.db, "DELETE FROM processed_events").await;
+    assert_eq!(deliver(&consumer, &events).await, [Duplicate, Duplicate]);
     assert_eq!(inbox.effects(id).await, [1, 2]);
 }
 
@@ -79,7 +68,7 @@ async fn another_event_under_a_known_sequence_is_a_dead_letter(transactions: Tra
         .map(|(id, sequence)| (id, message_with(id, aggregate, sequence, json!("apply"))))
         .collect();
     let stream: Vec<WireMessage> = events.iter().map(|(_, message)| message.clone()).collect();
-    consumer.deliver(&stream).await.unwrap();
+    deliver(&consumer, &stream).await;
 
     // A restored producer reuses sequences. The timestamp is that of the first event.
     for sequence in [3, 1] {
@@ -87,7 +76,7 @@ async fn another_event_under_a_known_sequence_is_a_dead_letter(transactions: Tra
         let event = message_with(other, aggregate, sequence, json!("apply"));
 
         assert_eq!(
-            consumer.deliver(&[event.clone(), event]).await.unwrap(),
+            deliver(&consumer, &[event.clone(), event]).await,
             [Dead, Dead]
         );
         let (reason, _) = inbox.dead_letters().await.pop().unwrap();
@@ -97,12 +86,9 @@ async fn another_event_under_a_known_sequence_is_a_dead_letter(transactions: Tra
     }
     assert_eq!(inbox.dead_letters().await.len(), 2);
 
-    sqlx::query("DELETE FROM processed_events")
-        .execute(&inbox.db)
-        .await
-        .unwrap();
+    run(&inbox.db, "DELETE FROM processed_events").await;
     assert_eq!(
-        consumer.deliver(&stream).await.unwrap(),
+        deliver(&consumer, &stream).await,
         [Duplicate; 3],
         "without its ids, the inbox raises no alarm"
     );
@@ -112,10 +98,7 @@ async fn another_event_under_a_known_sequence_is_a_dead_letter(transactions: Tra
         Some("2026-01-02T03:04:06Z"),
     );
     assert_eq!(
-        consumer
-            .deliver(&[newer, message(aggregate, 3, "apply")])
-            .await
-            .unwrap(),
+        deliver(&consumer, &[newer, message(aggregate, 3, "apply")]).await,
         [Dead, Dead]
     );
     assert_eq!(inbox.effects(aggregate).await, [1, 2, 3]);
@@ -162,7 +145,7 @@ async fn a_consumer_replays_events_that_a_restore_lost(transactions: Transaction
                 // The effects first, because no loss is open before the repair either.
                 let effects = inbox.effects(id).await;
                 let open = "SELECT count(*) FROM data_loss_incidents WHERE resolved_at IS NULL";
-                let open: i64 = sqlx::query_scalar(open).fetch_one(&inbox.db).await.unwrap();
+                let open: i64 = query_value(&inbox.db, open).await;
                 (effects == [1, 2, 3, 4, 5] && open == 0).ok_or((effects, open))
             },
         )
@@ -174,10 +157,7 @@ async fn a_consumer_replays_events_that_a_restore_lost(transactions: Transaction
             "inbox_sequences",
             "stream_checkpoints",
         ] {
-            sqlx::query(sqlx::AssertSqlSafe(format!("DELETE FROM {table}")))
-                .execute(&inbox.db)
-                .await
-                .unwrap();
+            run(&inbox.db, &format!("DELETE FROM {table}")).await;
         }
     }
     let incidents = "SELECT kind, events, resolved_at IS NOT NULL FROM data_loss_incidents";

@@ -10,7 +10,7 @@ use outbox_core::{
 };
 use serde_json::json;
 use test_support::things::{TestOutbox, ThingHappened, WAIT_TIMEOUT, run};
-use test_support::{Postgres, await_rows, eventually};
+use test_support::{Postgres, await_row, await_rows};
 use uuid::Uuid;
 
 use crate::support::{Inbox, Transactions, message, retry_until_applied, test_with_both_choices};
@@ -47,10 +47,7 @@ async fn restore(inbox: &Inbox) {
     let url = sqlx::ConnectOptions::to_url_lossy(&*inbox.db.connect_options());
     let backup = postgres.save_database(url.as_str()).await.unwrap();
     postgres.restore_database(&backup).await.unwrap();
-    eventually(WAIT_TIMEOUT, "the database responds", async || {
-        sqlx::query("SELECT").execute(&inbox.db).await
-    })
-    .await;
+    await_row(&inbox.db, "SELECT").await;
 }
 
 #[tokio::test]

@@ -1,10 +1,8 @@
 //! Failures, timeouts and shutdown: each event is retried or becomes a dead letter, and none is
 //! lost.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use async_nats::jetstream::consumer::PullConsumer;
 use futures::future::join_all;
 use outbox_core::CallLimits;
 use outbox_core::Outcome::{Applied, Dead, Duplicate, Parked};
@@ -12,12 +10,13 @@ use outbox_core::config::ConsumerConfig;
 use outbox_core::consumer::Consumer;
 use outbox_core::nats::WireMessage;
 use serde_json::json;
+use test_support::sql::query_value;
 use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain};
-use test_support::{Postgres, eventually};
+use test_support::{Postgres, await_eq, eventually};
 use uuid::Uuid;
 
 use crate::support::{
-    Inbox, Running, SHORT_ACK_WAIT, Transactions, message, quick, retry_until_applied,
+    Inbox, Running, SHORT_ACK_WAIT, Transactions, deliver, message, quick, retry_until_applied,
     test_with_both_choices, with_header,
 };
 
@@ -26,24 +25,19 @@ async fn a_clock_that_is_set_back_does_not_prolong_a_backoff() {
     let inbox = Inbox::new().await;
     let consumer = inbox.consumer();
     let id = Uuid::now_v7();
-    inbox
-        .handler
-        .is_dependency_down
-        .store(true, Ordering::SeqCst);
+    inbox.set_dependency_down(true);
     assert_eq!(
-        consumer
-            .deliver(&[message(id, 1, "apply"), message(id, 2, "apply")])
-            .await
-            .unwrap(),
+        deliver(
+            &consumer,
+            &[message(id, 1, "apply"), message(id, 2, "apply")]
+        )
+        .await,
         [Parked; 2]
     );
     let step = "UPDATE parked_events SET parked_at = parked_at + interval '3 hours',
                     next_attempt_at = next_attempt_at + interval '3 hours', scheduled_at = scheduled_at + interval '3 hours'";
     sqlx::query(step).execute(&inbox.db).await.unwrap();
-    inbox
-        .handler
-        .is_dependency_down
-        .store(false, Ordering::SeqCst);
+    inbox.set_dependency_down(false);
     retry_until_applied(&inbox, &consumer, id, &[1, 2]).await;
 }
 
@@ -70,7 +64,7 @@ async fn an_unreadable_message_is_a_whole_dead_letter_and_delays_no_other() {
         message(id, 1, "apply"),
     ];
     assert_eq!(
-        consumer.deliver(&batch).await.unwrap(),
+        deliver(&consumer, &batch).await,
         [Dead, Dead, Dead, Dead, Applied]
     );
     let reasons: Vec<String> = inbox
@@ -90,18 +84,15 @@ async fn an_unreadable_message_is_a_whole_dead_letter_and_delays_no_other() {
             "{expected}: {reasons:?}"
         );
     }
-    let kept: Vec<u8> =
-        sqlx::query_scalar("SELECT payload FROM dead_letters WHERE reason LIKE 'payload%'")
-            .fetch_one(&inbox.db)
-            .await
-            .unwrap();
+    let kept: Vec<u8> = query_value(
+        &inbox.db,
+        "SELECT payload FROM dead_letters WHERE reason LIKE 'payload%'",
+    )
+    .await;
     assert_eq!(kept, b"{not json");
 
     // A redelivery changes nothing.
-    assert_eq!(
-        consumer.deliver(&batch[..3]).await.unwrap(),
-        [Dead, Dead, Dead]
-    );
+    assert_eq!(deliver(&consumer, &batch[..3]).await, [Dead, Dead, Dead]);
     assert_eq!(inbox.dead_letters().await.len(), 4);
 }
 
@@ -115,19 +106,13 @@ async fn an_unreadable_event_that_an_operator_has_discarded_stays_discarded() {
         ..message(id, 1, "apply")
     };
     assert_eq!(
-        consumer
-            .deliver(std::slice::from_ref(&unreadable))
-            .await
-            .unwrap(),
+        deliver(&consumer, std::slice::from_ref(&unreadable)).await,
         [Dead]
     );
     let discard = "DELETE FROM dead_letters; UPDATE inbox_sequences SET last_sequence = 1";
     sqlx::raw_sql(discard).execute(&inbox.db).await.unwrap();
     assert_eq!(
-        consumer
-            .deliver(&[unreadable, message(id, 2, "apply")])
-            .await
-            .unwrap(),
+        deliver(&consumer, &[unreadable, message(id, 2, "apply")]).await,
         [Duplicate, Applied]
     );
     assert_eq!(inbox.dead_letters().await, []);
@@ -143,21 +128,13 @@ async fn an_event_whose_handler_has_aborted_the_transaction_is_not_lost(
         let consumer = inbox.consumer_with(|config| config.max_attempts = 2);
         let id = Uuid::now_v7();
         assert_eq!(
-            consumer
-                .deliver(&[message(id, 1, instruction)])
-                .await
-                .unwrap(),
+            deliver(&consumer, &[message(id, 1, instruction)]).await,
             [Parked],
             "{instruction}"
         );
-        eventually(WAIT_TIMEOUT, "it is a dead letter", async || {
+        await_eq(instruction, false, async || {
             consumer.deliver_parked().await.unwrap();
-            let dead = inbox.dead_letters().await;
-            if dead.is_empty() {
-                Err((instruction, inbox.parked(id).await))
-            } else {
-                Ok(())
-            }
+            inbox.dead_letters().await.is_empty()
         })
         .await;
         assert_eq!(inbox.effects(id).await, [0; 0]);
@@ -174,10 +151,7 @@ async fn a_rejected_event_is_a_dead_letter_at_once(transactions: Transactions) {
         message(other, 1, "apply"),
         message(Uuid::now_v7(), 1, "reject_when_called"),
     ];
-    assert_eq!(
-        consumer.deliver(&batch).await.unwrap(),
-        [Dead, Applied, Dead]
-    );
+    assert_eq!(deliver(&consumer, &batch).await, [Dead, Applied, Dead]);
     assert_eq!(inbox.effects(other).await, [1]);
     let mut reasons: Vec<String> = inbox
         .dead_letters()
@@ -198,41 +172,22 @@ async fn an_outage_of_the_handler_costs_no_event_an_attempt() {
         .iter()
         .map(|id| message(*id, 1, "apply"))
         .collect();
-    inbox
-        .handler
-        .is_dependency_down
-        .store(true, Ordering::SeqCst);
-    assert_eq!(consumer.deliver(&batch).await.unwrap(), [Parked; 5]);
-    eventually(
-        WAIT_TIMEOUT,
-        "everything was tried far more often than the budget allows",
-        async || {
-            consumer.deliver_parked().await.unwrap();
-            match inbox.handler.calls.load(Ordering::SeqCst) {
-                tries if tries > 50 => Ok(()),
-                tries => Err(tries),
-            }
-        },
-    )
+    inbox.set_dependency_down(true);
+    assert_eq!(deliver(&consumer, &batch).await, [Parked; 5]);
+    eventually(WAIT_TIMEOUT, "the budget is far exceeded", async || {
+        consumer.deliver_parked().await.unwrap();
+        (inbox.calls() > 50).ok_or(inbox.calls())
+    })
     .await;
     assert_eq!(
         inbox.parked(aggregates[0]).await,
         [(1, "retry".to_owned(), 0)]
     );
-    inbox
-        .handler
-        .is_dependency_down
-        .store(false, Ordering::SeqCst);
-    eventually(WAIT_TIMEOUT, "all took effect", async || {
+    inbox.set_dependency_down(false);
+    await_eq("all took effect", [1; 5], async || {
         consumer.deliver_parked().await.unwrap();
-        let effects = join_all(aggregates.iter().map(|id| inbox.effects(*id)))
-            .await
-            .concat();
-        if effects == [1; 5] {
-            Ok(())
-        } else {
-            Err(effects)
-        }
+        let effects = join_all(aggregates.iter().map(|id| inbox.effects(*id)));
+        effects.await.concat()
     })
     .await;
     assert_eq!(inbox.dead_letters().await, []);
@@ -263,7 +218,7 @@ async fn an_effect_the_database_refuses_to_all_costs_no_attempt(transactions: Tr
     // A missing table, a missing privilege, a lock timeout, a full disk.
     for code in ["42P01", "42501", "55P03", "53100"] {
         run(refuse(code)).await;
-        assert_eq!(consumer.deliver(&batch).await.unwrap(), [Parked; 5]);
+        assert_eq!(deliver(&consumer, &batch).await, [Parked; 5]);
         sqlx::query("UPDATE parked_events SET next_attempt_at = now()")
             .execute(&inbox.db)
             .await
@@ -278,10 +233,7 @@ async fn an_effect_the_database_refuses_to_all_costs_no_attempt(transactions: Tr
 
     run(refuse("ZZ999")).await;
     assert_eq!(
-        consumer
-            .deliver(&[message(Uuid::now_v7(), 1, "apply")])
-            .await
-            .unwrap(),
+        deliver(&consumer, &[message(Uuid::now_v7(), 1, "apply")]).await,
         [Dead],
         "an unknown error counts"
     );
@@ -302,11 +254,9 @@ async fn a_database_outage_costs_no_message_an_attempt() {
             .unwrap_err();
     }
     postgres.restart().await.unwrap();
+    let event = [message(id, 1, "apply")];
     eventually(WAIT_TIMEOUT, "it took effect", async || {
-        match consumer.deliver(&[message(id, 1, "apply")]).await {
-            Ok(_) => Ok(()),
-            Err(error) => Err(error.to_string()),
-        }
+        consumer.deliver(&event).await
     })
     .await;
     assert_eq!(inbox.effects(id).await, [1]);
@@ -328,7 +278,7 @@ async fn long_work_extends_its_ack_deadline() {
     inbox.await_effects_of(id, &[1]).await;
     join_all(instances.into_iter().map(Running::stop)).await;
     assert_eq!(
-        inbox.handler.calls.load(Ordering::SeqCst),
+        inbox.calls(),
         1,
         "it was not delivered to the other instance"
     );
@@ -359,19 +309,13 @@ async fn a_stopped_consumer_finishes_its_calls_and_releases_the_rest() {
         config.ack_wait = Duration::from_hours(1);
     };
     let running = inbox.run(settings).await;
+    let stream = outbox.broker_stream().await;
     eventually(
         WAIT_TIMEOUT,
-        "messages wait behind the batches",
-        async || {
-            let durable = outbox
-                .jetstream
-                .get_consumer_from_stream("test-service", &outbox.name.name)
-                .await;
-            let mut durable: PullConsumer = durable.map_err(|error| error.to_string())?;
-            match durable.info().await.unwrap().num_ack_pending {
-                8.. => Ok(()),
-                fetched => Err(format!("{fetched} are fetched")),
-            }
+        "messages wait behind batches",
+        async || match stream.consumer_info("test-service").await {
+            Ok(durable) if durable.num_ack_pending >= 8 => Ok(()),
+            other => Err(other),
         },
     )
     .await;
@@ -394,10 +338,7 @@ async fn calls_that_never_return_time_out_and_are_retried() {
         message(two, 1, "call_until_released"),
         message(other, 1, "apply"),
     ];
-    assert_eq!(
-        consumer.deliver(&batch).await.unwrap(),
-        [Parked, Parked, Applied]
-    );
+    assert_eq!(deliver(&consumer, &batch).await, [Parked, Parked, Applied]);
     eventually(WAIT_TIMEOUT, "both retries succeed", async || {
         inbox.handler.released.notify_one();
         consumer.deliver_parked().await.unwrap();
@@ -432,11 +373,8 @@ async fn a_handler_is_healthy_again_when_another_instance_has_finished_its_event
         quick(|_| ()),
     )
     .unwrap();
-    inbox
-        .handler
-        .is_dependency_down
-        .store(true, Ordering::SeqCst);
-    consumer.deliver(&[message(key, 1, "apply")]).await.unwrap();
+    inbox.set_dependency_down(true);
+    deliver(&consumer, &[message(key, 1, "apply")]).await;
     let mut check = InboxCheck::new(outbox, broker, consumer);
     let epoch = read_database_epoch(&inbox.db).await.unwrap();
     let component = format!(
@@ -446,10 +384,7 @@ async fn a_handler_is_healthy_again_when_another_instance_has_finished_its_event
     check.run_once(&epoch).await.unwrap();
     assert!(health.is_failing(&component));
 
-    inbox
-        .handler
-        .is_dependency_down
-        .store(false, Ordering::SeqCst);
+    inbox.set_dependency_down(false);
     retry_until_applied(&inbox, &inbox.consumer(), key, &[1]).await;
     check.run_once(&epoch).await.unwrap();
     assert!(!health.is_failing(&component));

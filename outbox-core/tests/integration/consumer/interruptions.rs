@@ -5,13 +5,13 @@ use futures::future::try_join_all;
 use outbox_core::consumer::Consumer;
 use outbox_core::{Outbox, Outcome};
 use serde_json::json;
+use sqlx::Executor;
 use sqlx::postgres::PgPoolOptions;
-use sqlx::{AssertSqlSafe, Executor};
 use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain, run};
-use test_support::{await_count, eventually};
+use test_support::{await_count, await_eq, eventually};
 use uuid::Uuid;
 
-use crate::support::{Inbox, Transactions, message, retry_until_applied};
+use crate::support::{Inbox, Transactions, deliver, message, retry_until_applied};
 
 /// A slow disk is enough for that. Here a trigger interrupts every transaction with more than one
 /// effect.
@@ -52,34 +52,23 @@ async fn an_event_that_is_interrupted_each_time_delays_no_other() {
                      CREATE TRIGGER interrupt BEFORE INSERT ON effects FOR EACH ROW
                      WHEN (NEW.aggregate_id = '{poison}') EXECUTE FUNCTION interrupt()";
     let interrupt = interrupt.replace("{poison}", &poison.to_string());
-    sqlx::raw_sql(AssertSqlSafe(interrupt))
-        .execute(&inbox.db)
-        .await
-        .unwrap();
+    run(&inbox.db, &interrupt).await;
     let consumer = inbox.consumer_with(|config| config.max_attempts = 1);
     assert_eq!(
-        consumer
-            .deliver(&[message(poison, 1, "apply")])
-            .await
-            .unwrap(),
+        deliver(&consumer, &[message(poison, 1, "apply")]).await,
         [Outcome::Parked]
     );
     assert_eq!(
-        consumer
-            .deliver(&[message(other, 2, "apply")])
-            .await
-            .unwrap(),
+        deliver(&consumer, &[message(other, 2, "apply")]).await,
         [Outcome::Parked]
     );
-    sqlx::query("UPDATE parked_events SET next_attempt_at = now()")
-        .execute(&inbox.db)
-        .await
-        .unwrap();
+    run(
+        &inbox.db,
+        "UPDATE parked_events SET next_attempt_at = now()",
+    )
+    .await;
     assert_eq!(
-        consumer
-            .deliver(&[message(other, 1, "apply")])
-            .await
-            .unwrap(),
+        deliver(&consumer, &[message(other, 1, "apply")]).await,
         [Outcome::Applied]
     );
     retry_until_applied(&inbox, &consumer, other, &[1, 2]).await;
@@ -96,7 +85,7 @@ async fn an_event_whose_gap_closes_before_it_is_parked_takes_effect() {
     let inbox = Inbox::new().await;
     let consumer = inbox.consumer();
     let id = Uuid::now_v7();
-    consumer.deliver(&[message(id, 1, "apply")]).await.unwrap();
+    deliver(&consumer, &[message(id, 1, "apply")]).await;
     let mut other = inbox.db.begin().await.unwrap();
     other
         .execute("UPDATE inbox_sequences SET last_sequence = 2")
@@ -127,10 +116,7 @@ async fn a_lookup_does_not_fail_on_connections_that_the_database_has_closed() {
         .test_before_acquire(false)
         .connect_lazy_with(options);
     drop(try_join_all((0..5).map(|_| db.acquire())).await.unwrap());
-    eventually(WAIT_TIMEOUT, "the connections are idle", async || {
-        (db.num_idle() == 5).ok_or(db.num_idle())
-    })
-    .await;
+    await_eq("the connections are idle", 5, async || db.num_idle()).await;
     let close = "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity
                  WHERE datname = current_database() AND application_name = 'closed'";
     run(&inbox.db, close).await;
@@ -143,10 +129,7 @@ async fn a_lookup_does_not_fail_on_connections_that_the_database_has_closed() {
         Default::default(),
     )
     .unwrap();
-    consumer
-        .deliver(&[message(Uuid::now_v7(), 1, "apply")])
-        .await
-        .unwrap();
+    deliver(&consumer, &[message(Uuid::now_v7(), 1, "apply")]).await;
     inbox.await_effects(&["1"]).await;
 }
 

@@ -1,6 +1,5 @@
 //! Guarantee 5: a slow or failing aggregate delays no other.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -10,13 +9,14 @@ use outbox_core::config::ConsumerConfig;
 use outbox_core::nats::WireMessage;
 use serde_json::json;
 use sqlx::postgres::PgPoolOptions;
-use test_support::eventually;
+use test_support::sql::{run, run_with};
 use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain, replication};
+use test_support::{await_eq, await_row, await_rows, eventually};
 use uuid::Uuid;
 
 use crate::support::{
-    Inbox, Transactions, message, retry_until_applied, retry_until_dead, test_with_both_choices,
-    with_header,
+    Inbox, Transactions, deliver, message, retry_until_applied, retry_until_dead,
+    test_with_both_choices, with_header,
 };
 
 test_with_both_choices!(an_event_that_needs_another_database_waits_for_it_and_delays_no_other);
@@ -30,12 +30,13 @@ async fn an_event_that_needs_another_database_waits_for_it_and_delays_no_other(
         message(id, 1, "query_unavailable_database"),
         message(Uuid::now_v7(), 1, "apply"),
     ];
-    assert_eq!(consumer.deliver(&batch).await.unwrap(), [Parked, Applied]);
+    assert_eq!(deliver(&consumer, &batch).await, [Parked, Applied]);
     for _ in 0..3 {
-        sqlx::query("UPDATE parked_events SET next_attempt_at = now()")
-            .execute(&inbox.db)
-            .await
-            .unwrap();
+        run(
+            &inbox.db,
+            "UPDATE parked_events SET next_attempt_at = now()",
+        )
+        .await;
         assert_eq!(consumer.deliver_parked().await.unwrap(), 1);
     }
     assert_eq!(inbox.parked(id).await, [(1, "retry".to_owned(), 0)]);
@@ -55,18 +56,15 @@ async fn a_poison_event_becomes_a_dead_letter_and_delays_no_other(transactions: 
             message(poison, 2, "apply"),
         ];
         assert_eq!(
-            consumer.deliver(&batch).await.unwrap(),
+            deliver(&consumer, &batch).await,
             [Applied, Parked, Applied, Parked]
         );
         assert_eq!(inbox.parked(poison).await[0], (1, "retry".to_owned(), 1));
         // A redelivery does not hurry it.
-        let calls = || inbox.handler.calls.load(Ordering::SeqCst);
+        let calls = || inbox.calls();
         let calls_before = calls();
         assert_eq!(
-            consumer
-                .deliver(std::slice::from_ref(&poisoned))
-                .await
-                .unwrap(),
+            deliver(&consumer, std::slice::from_ref(&poisoned)).await,
             [Parked]
         );
         assert_eq!(calls(), calls_before);
@@ -90,7 +88,7 @@ async fn a_poison_event_becomes_a_dead_letter_and_delays_no_other(transactions: 
             [(2, "gap".to_owned(), 0)],
             "its follower waits"
         );
-        assert_eq!(consumer.deliver(&[poisoned]).await.unwrap(), [Dead]);
+        assert_eq!(deliver(&consumer, &[poisoned]).await, [Dead]);
     }
 }
 
@@ -105,10 +103,7 @@ async fn more_poison_than_a_batch_holds_does_not_stop_the_good_ones() {
     let good: Vec<Uuid> = (0..20).map(|_| Uuid::now_v7()).collect();
     // The second of each good aggregate waits among the poison for its first.
     let early: Vec<WireMessage> = good.iter().map(|id| message(*id, 2, "apply")).collect();
-    assert_eq!(
-        inbox.consumer().deliver(&early).await.unwrap(),
-        [Parked; 20]
-    );
+    assert_eq!(deliver(&inbox.consumer(), &early).await, [Parked; 20]);
     for (id, instruction) in poison
         .iter()
         .map(|id| (id, "fail_to_apply"))
@@ -124,20 +119,14 @@ async fn more_poison_than_a_batch_holds_does_not_stop_the_good_ones() {
         config.max_attempts = 1_000_000;
     };
     let running = inbox.run(settings).await;
-    eventually(WAIT_TIMEOUT, "all good ones took effect", async || {
-        let effects = join_all(good.iter().map(|id| inbox.effects(*id)))
-            .await
-            .concat();
-        (effects == [1, 2].repeat(20)).ok_or(effects)
+    await_eq("all good ones took effect", [1, 2].repeat(20), async || {
+        let effects = join_all(good.iter().map(|id| inbox.effects(*id)));
+        effects.await.concat()
     })
     .await;
     // Aggregates have no order, so some poison events may come after the good ones.
-    eventually(WAIT_TIMEOUT, "all poison events are parked", async || {
-        sqlx::query("SELECT FROM parked_events HAVING count(*) = 100")
-            .fetch_one(&inbox.db)
-            .await
-    })
-    .await;
+    let parked = "SELECT count(*) FROM parked_events";
+    await_rows(&inbox.db, parked, &["100"]).await;
     running.stop().await;
     assert_eq!(inbox.dead_letters().await, []);
 
@@ -146,16 +135,14 @@ async fn more_poison_than_a_batch_holds_does_not_stop_the_good_ones() {
         config.max_attempts = 2;
     });
     // Expire the leases of the stopped instance.
-    sqlx::query("UPDATE parked_events SET next_attempt_at = now()")
-        .execute(&inbox.db)
-        .await
-        .unwrap();
-    eventually(WAIT_TIMEOUT, "all poison is dead", async || {
+    run(
+        &inbox.db,
+        "UPDATE parked_events SET next_attempt_at = now()",
+    )
+    .await;
+    await_eq("all poison is dead", 100, async || {
         consumer.deliver_parked().await.unwrap();
-        match inbox.dead_letters().await.len() {
-            100 => Ok(()),
-            dead => Err(dead),
-        }
+        inbox.dead_letters().await.len()
     })
     .await;
 }
@@ -233,25 +220,15 @@ async fn an_event_that_fails_slowly_delays_no_other_for_ever(transactions: Trans
     let consumer = inbox.consumer();
     let [locked, free] = [(); 2].map(|()| Uuid::now_v7());
     // As an abandoned session would: only this event waits for the lock, and then fails.
-    sqlx::raw_sql("CREATE TABLE held (aggregate_id uuid PRIMARY KEY);
+    run(&inbox.db, "CREATE TABLE held (aggregate_id uuid PRIMARY KEY);
          CREATE FUNCTION wait() RETURNS trigger LANGUAGE plpgsql AS $$
              BEGIN SET LOCAL lock_timeout = '200ms'; PERFORM FROM held WHERE aggregate_id = NEW.aggregate_id FOR UPDATE; RETURN NEW; END $$;
-         CREATE TRIGGER wait BEFORE INSERT ON effects FOR EACH ROW EXECUTE FUNCTION wait()")
-        .execute(&inbox.db)
-        .await
-        .unwrap();
-    sqlx::query("INSERT INTO held VALUES ($1)")
-        .bind(locked)
-        .execute(&inbox.db)
-        .await
-        .unwrap();
+         CREATE TRIGGER wait BEFORE INSERT ON effects FOR EACH ROW EXECUTE FUNCTION wait()").await;
+    run_with(&inbox.db, "INSERT INTO held VALUES ($1)", locked).await;
     let mut holder = inbox.db.begin().await.unwrap();
-    sqlx::query("SELECT FROM held FOR UPDATE")
-        .execute(&mut *holder)
-        .await
-        .unwrap();
+    run(&mut *holder, "SELECT FROM held FOR UPDATE").await;
     let batch = [message(locked, 1, "apply"), message(free, 1, "apply")];
-    assert_eq!(consumer.deliver(&batch).await.unwrap(), [Parked, Applied]);
+    assert_eq!(deliver(&consumer, &batch).await, [Parked, Applied]);
     holder.rollback().await.unwrap();
     retry_until_applied(&inbox, &consumer, locked, &[1]).await;
 }
@@ -295,22 +272,16 @@ async fn a_rejection_is_stored_although_its_inbox_row_is_locked_for_seconds() {
     let inbox = Inbox::with_real_lock_timeouts().await;
     let consumer = inbox.consumer();
     let id = Uuid::now_v7();
-    consumer.deliver(&[message(id, 1, "apply")]).await.unwrap();
+    deliver(&consumer, &[message(id, 1, "apply")]).await;
     let mut holder = inbox.db.begin().await.unwrap();
-    sqlx::query("SELECT FROM inbox_sequences FOR UPDATE")
-        .execute(&mut *holder)
-        .await
-        .unwrap();
+    run(&mut *holder, "SELECT FROM inbox_sequences FOR UPDATE").await;
 
     let release = async {
         let long_wait = "
             SELECT FROM pg_stat_activity
             WHERE datname = current_database() AND wait_event_type = 'Lock'
               AND query_start < now() - interval '1.5 seconds'";
-        eventually(WAIT_TIMEOUT, "the rejection waits on", async || {
-            sqlx::query(long_wait).fetch_one(&inbox.db).await
-        })
-        .await;
+        await_row(&inbox.db, long_wait).await;
         holder.rollback().await.unwrap();
     };
     let rejected = [message(id, 2, "reject_when_called")];
@@ -329,15 +300,7 @@ async fn a_slow_call_does_not_delay_another_aggregate() {
         .append_payload(slow, 1, json!("call_until_released"))
         .await;
     drain(&outbox.relay()).await;
-    eventually(
-        WAIT_TIMEOUT,
-        "the slow one has started",
-        async || match inbox.handler.calls.load(Ordering::SeqCst) {
-            1 => Ok(()),
-            count => Err(count),
-        },
-    )
-    .await;
+    inbox.await_calls(1).await;
     outbox.append_payload(quick, 1, json!("apply")).await;
     drain(&outbox.relay()).await;
     inbox.await_effects_of(quick, &[1]).await;
@@ -381,11 +344,7 @@ async fn the_backlog_of_a_stuck_aggregate_does_not_fill_the_prefetch_window() {
     )
     .await;
     inbox.handler.released.notify_one();
-    eventually(WAIT_TIMEOUT, "the backlog follows in order", async || {
-        let effects = inbox.effects(stuck).await;
-        effects.iter().copied().eq(1..=30).ok_or(effects)
-    })
-    .await;
+    inbox.await_effects_of(stuck, &Vec::from_iter(1..=30)).await;
     running.stop().await;
 }
 
@@ -396,27 +355,19 @@ async fn retries_that_hang_leave_room_for_new_events() {
         ..Inbox::new().await
     };
     let hanging = [(); 3].map(|()| message(Uuid::now_v7(), 1, "call_until_released"));
-    inbox
-        .handler
-        .is_dependency_down
-        .store(true, Ordering::SeqCst);
-    assert_eq!(
-        inbox.consumer().deliver(&hanging).await.unwrap(),
-        [Parked; 3]
-    );
-    inbox
-        .handler
-        .is_dependency_down
-        .store(false, Ordering::SeqCst);
-    sqlx::query("UPDATE parked_events SET next_attempt_at = now()")
-        .execute(&inbox.db)
-        .await
-        .unwrap();
+    inbox.set_dependency_down(true);
+    assert_eq!(deliver(&inbox.consumer(), &hanging).await, [Parked; 3]);
+    inbox.set_dependency_down(false);
+    run(
+        &inbox.db,
+        "UPDATE parked_events SET next_attempt_at = now()",
+    )
+    .await;
 
     let consumer = inbox.consumer();
     let new_event = async {
         eventually(WAIT_TIMEOUT, "a retry hangs", async || {
-            (inbox.handler.calls.load(Ordering::SeqCst) > 3).ok_or(())
+            (inbox.calls() > 3).ok_or(())
         })
         .await;
         tokio::time::timeout(

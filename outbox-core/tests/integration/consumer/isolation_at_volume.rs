@@ -7,15 +7,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use outbox_core::admin::{self, DryRun, InboxFilter, InboxTable, Operator, Resolution};
 use outbox_core::{
     CallLimits, DomainEvent, ExternalHandler, HandlerError, Handlers, Received, Runtime,
     RuntimeConfig, Subscription, Transaction,
 };
+use outboxctl::admin::{self, DryRun, InboxFilter, InboxTable, Operator, Resolution};
 use serde::{Deserialize, Serialize};
 use sqlx::PgPool;
 use sqlx::postgres::PgPoolOptions;
-use test_support::things::{TestOutbox, broker, context, database, drain, replication, run};
+use test_support::sql::{query_value, run_with};
+use test_support::things::{TestOutbox, begin, broker, database, drain, replication, run};
 use test_support::{Nats, Postgres, eventually};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -130,13 +131,7 @@ impl Scenario {
         let faults: Vec<Fault> = (0..aggregates).map(|_| choose()).collect();
         let db = database(Postgres::shared().await.unwrap()).await;
         run(&db, SCHEMA).await;
-        sqlx::query(
-            "INSERT INTO counters SELECT id - 1, fault FROM unnest($1::text[]) WITH ORDINALITY AS row (fault, id)",
-        )
-        .bind(faults.iter().map(|fault| format!("{fault:?}")).collect::<Vec<_>>())
-        .execute(&db)
-        .await
-        .unwrap();
+        run_with(&db, "INSERT INTO counters SELECT id - 1, fault FROM unnest($1::text[]) WITH ORDINALITY AS row (fault, id)", faults.iter().map(|fault| format!("{fault:?}")).collect::<Vec<_>>()).await;
         Self {
             faults,
             producer: TestOutbox::new().await,
@@ -178,10 +173,7 @@ impl Scenario {
 
     /// Publishes either the events that make gaps by their absence, or all others.
     async fn publish(&self, missing: bool) {
-        let mut tx = outbox_core::Outbox::new(self.producer.db.clone())
-            .begin(&context())
-            .await
-            .unwrap();
+        let mut tx = begin(&self.producer.db).await;
         for sequence in 1..=EVENTS_PER_AGGREGATE {
             for (counter, fault) in (0..).zip(&self.faults) {
                 let fault = if sequence == 1 { *fault } else { Fault::None };
@@ -196,10 +188,7 @@ impl Scenario {
     }
 
     async fn number(&self, sql: &'static str) -> usize {
-        sqlx::query_scalar::<_, i64>(sql)
-            .fetch_one(&self.db)
-            .await
-            .unwrap() as usize
+        query_value::<i64>(&self.db, sql).await as usize
     }
 
     async fn await_number(&self, sql: &'static str, expected: usize) {
@@ -331,10 +320,11 @@ const STATEMENTS: &str = "SELECT last_value FROM statements";
 async fn assert_isolation(transactions: Transactions, seed: u64, aggregates: usize) {
     let scenario = Scenario::new(seed, aggregates).await;
     let mut lock = scenario.db.begin().await.unwrap();
-    sqlx::query("SELECT FROM counters WHERE fault = 'Locked' FOR UPDATE")
-        .execute(&mut *lock)
-        .await
-        .unwrap();
+    run(
+        &mut *lock,
+        "SELECT FROM counters WHERE fault = 'Locked' FOR UPDATE",
+    )
+    .await;
     let shutdown = CancellationToken::new();
     let instances = scenario.start_instances(transactions, &shutdown).await;
     scenario.publish(false).await;

@@ -1,19 +1,19 @@
 //! The lease on a parked event keeps a second instance from repeating the event's call.
 
 use std::assert_matches;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use outbox_core::config::ConsumerConfig;
 use outbox_core::consumer::{Consumer, ConsumerError};
 use outbox_core::{CallLimits, Outbox, Runtime, RuntimeConfig};
 use sqlx::{ConnectOptions, PgPool};
+use test_support::sql::query_value;
 use test_support::things::{broker, run};
 use test_support::{Nats, Proxy, await_rows};
 use tokio::time::sleep;
 use uuid::Uuid;
 
-use crate::support::{Inbox, Running, message};
+use crate::support::{Inbox, Running, deliver, message};
 
 /// A holder starts no call once half of its lease has passed, so a claim may take three seconds.
 const LEASE: Duration = Duration::from_secs(6);
@@ -24,15 +24,9 @@ async fn park(inbox: &Inbox, events: usize) {
     let messages: Vec<_> = (0..events)
         .map(|_| message(Uuid::now_v7(), 1, "call_until_released"))
         .collect();
-    inbox
-        .handler
-        .is_dependency_down
-        .store(true, Ordering::SeqCst);
-    inbox.consumer().deliver(&messages).await.unwrap();
-    inbox
-        .handler
-        .is_dependency_down
-        .store(false, Ordering::SeqCst);
+    inbox.set_dependency_down(true);
+    deliver(&inbox.consumer(), &messages).await;
+    inbox.set_dependency_down(false);
     run(
         &inbox.db,
         "UPDATE parked_events SET next_attempt_at = now()",
@@ -61,7 +55,7 @@ async fn a_database_that_stalls_for_five_seconds_does_not_end_the_lease() {
     proxy.hold(true);
     sleep(Duration::from_secs(5)).await;
     let due = "SELECT count(*) FROM parked_events WHERE next_attempt_at <= now()";
-    let due: i64 = sqlx::query_scalar(due).fetch_one(&inbox.db).await.unwrap();
+    let due: i64 = query_value(&inbox.db, due).await;
     assert_eq!(due, 0, "another instance could claim the event");
     proxy.hold(false);
 

@@ -1,19 +1,18 @@
 //! Guarantee 4: the events of one aggregate take effect in order.
 
-use std::sync::atomic::Ordering;
-
 use async_nats::jetstream::consumer::PullConsumer;
 use futures::future::join_all;
 use outbox_core::Outcome::{Applied, Parked};
 use outbox_core::nats::{MESSAGE_ID, WireMessage};
 use outbox_core::{DomainEvent, ExternalHandler, HandlerError, Handlers, Received, Transaction};
 use serde_json::json;
+use test_support::sql::run;
 use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain};
 use test_support::{await_count, eventually};
 use uuid::Uuid;
 
 use crate::support::{
-    Inbox, Instruction, Recorder, Running, Transactions, message, retry_until_applied,
+    Inbox, Instruction, Recorder, Running, Transactions, deliver, message, retry_until_applied,
     test_with_both_choices, with_header,
 };
 
@@ -25,15 +24,12 @@ async fn events_that_come_out_of_order_take_effect_in_order(transactions: Transa
     let events: Vec<WireMessage> = (1..=5)
         .map(|sequence| message(id, sequence, "apply"))
         .collect();
-    assert_eq!(
-        consumer.deliver(&events[3..]).await.unwrap(),
-        [Parked, Parked]
-    );
-    assert_eq!(consumer.deliver(&events[1..2]).await.unwrap(), [Parked]);
-    assert_eq!(consumer.deliver(&events[..1]).await.unwrap(), [Applied]);
+    assert_eq!(deliver(&consumer, &events[3..]).await, [Parked, Parked]);
+    assert_eq!(deliver(&consumer, &events[1..2]).await, [Parked]);
+    assert_eq!(deliver(&consumer, &events[..1]).await, [Applied]);
     // The first closes the gap before the second at once; the third is still missing.
     retry_until_applied(&inbox, &consumer, id, &[1, 2]).await;
-    assert_eq!(consumer.deliver(&events[2..3]).await.unwrap(), [Applied]);
+    assert_eq!(deliver(&consumer, &events[2..3]).await, [Applied]);
     retry_until_applied(&inbox, &consumer, id, &[1, 2, 3, 4, 5]).await;
     assert_eq!(inbox.parked(id).await, []);
 }
@@ -47,7 +43,7 @@ async fn an_ignored_type_takes_its_place_in_the_order_and_has_no_effect(
     let ignored = with_header(message(id, 2, "apply"), "ce-type", Some("Ignored"));
     let batch = [message(id, 1, "apply"), ignored, message(id, 3, "apply")];
     assert_eq!(
-        inbox.consumer().deliver(&batch).await.unwrap(),
+        deliver(&inbox.consumer(), &batch).await,
         [Applied, Applied, Applied]
     );
     assert_eq!(inbox.effects(id).await, [1, 3]);
@@ -136,22 +132,11 @@ async fn an_event_whose_predecessor_is_lost_meanwhile_waits_for_it(transactions:
     let id = Uuid::now_v7();
     let first = message(id, 1, "apply");
     let second = message(id, 2, "call_until_released");
-    consumer
-        .deliver(std::slice::from_ref(&first))
-        .await
-        .unwrap();
+    deliver(&consumer, std::slice::from_ref(&first)).await;
     let restore = async {
-        eventually(
-            WAIT_TIMEOUT,
-            "the second event is in its call",
-            async || (inbox.handler.calls.load(Ordering::SeqCst) == 2).ok_or("not yet"),
-        )
-        .await;
+        inbox.await_calls(2).await;
         for table in ["effects", "processed_events", "inbox_sequences"] {
-            sqlx::query(sqlx::AssertSqlSafe(format!("DELETE FROM {table}")))
-                .execute(&inbox.db)
-                .await
-                .unwrap();
+            run(&inbox.db, &format!("DELETE FROM {table}")).await;
         }
         inbox.handler.released.notify_one();
     };
@@ -160,7 +145,7 @@ async fn an_event_whose_predecessor_is_lost_meanwhile_waits_for_it(transactions:
         (delivered.unwrap(), inbox.effects(id).await),
         (vec![Parked], vec![])
     );
-    assert_eq!(consumer.deliver(&[first]).await.unwrap(), [Applied]);
+    assert_eq!(deliver(&consumer, &[first]).await, [Applied]);
     // Releases the repeated call in advance.
     inbox.handler.released.notify_one();
     retry_until_applied(&inbox, &consumer, id, &[1, 2]).await;
@@ -193,7 +178,7 @@ async fn a_handler_gets_no_event_of_another_aggregate_type() {
         "ce-aggregatetype",
         Some("quote"),
     );
-    inbox.consumer().deliver(&[message]).await.unwrap();
+    deliver(&inbox.consumer(), &[message]).await;
     assert_eq!(
         inbox.dead_letters().await,
         [(

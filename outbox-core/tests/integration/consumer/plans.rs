@@ -1,6 +1,7 @@
 //! The inbox's cached query plans must stay good while its tables grow.
 
 use sqlx::{Executor, raw_sql};
+use test_support::sql::query_value;
 
 use crate::support::Inbox;
 
@@ -29,9 +30,6 @@ async fn an_event_reads_no_other_parked_events_with_a_plan_for_the_empty_table()
 
     tx.execute(raw_sql(ONE_EVENT)).await.unwrap();
 
-    let rows_read: i64 = sqlx::query_scalar(ROWS_READ)
-        .fetch_one(&mut *tx)
-        .await
-        .unwrap();
+    let rows_read: i64 = query_value(&mut *tx, ROWS_READ).await;
     assert_eq!(rows_read, 0);
 }

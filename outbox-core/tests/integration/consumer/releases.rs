@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use outbox_core::admin::{self, DryRun, Operator};
 use outbox_core::{
     DomainEvent, Handler, HandlerError, Handlers, Received, Subscription, Transaction, append,
     timeouts,
 };
+use outboxctl::admin::{self, DryRun, Operator};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use test_support::await_rows;
-use test_support::things::{TestOutbox, context, drain, run};
+use test_support::things::{TestOutbox, begin, context, drain, run};
 use uuid::Uuid;
 
 use crate::support::{Inbox, Running, Transactions};
@@ -108,10 +108,7 @@ async fn timeouts_that_only_the_new_release_knows_all_run() {
     // The drill is about which release takes a timeout. With 5,000 transactions on the test's one
     // thread, it would mostly measure how much of a core that thread gets.
     let inbox = Inbox::new().await.with(Transactions::Shared);
-    let mut tx = outbox_core::Outbox::new(inbox.db.clone())
-        .begin(&context())
-        .await
-        .unwrap();
+    let mut tx = begin(&inbox.db).await;
     for key in 0..2_500 {
         timeouts::schedule(&mut tx, key, Duration::ZERO, &NewType)
             .await

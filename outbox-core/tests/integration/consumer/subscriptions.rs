@@ -5,7 +5,6 @@ use std::time::Duration;
 use async_nats::jetstream::consumer::{AckPolicy, Config, DeliverPolicy};
 use async_nats::jetstream::stream::{self, RetentionPolicy, Stream};
 use futures::StreamExt;
-use outbox_core::admin::{self, DryRun, Operator};
 use outbox_core::config::ConsumerConfig;
 use outbox_core::consumer::Consumer;
 use outbox_core::internal::{Check, InboxCheck, read_database_epoch};
@@ -13,16 +12,17 @@ use outbox_core::{
     Envelope, Handler, HandlerError, Handlers, Outcome, Progress, Received, Start, Subscription,
     Transaction,
 };
+use outboxctl::admin::{self, DryRun, Operator};
 use serde_json::json;
 use sqlx::PgPool;
 use test_support::things::{
     TestOutbox, ThingHappened, WAIT_TIMEOUT, broker, database, drain, messages, run,
 };
-use test_support::{Nats, Postgres, await_rows, eventually};
+use test_support::{Nats, Postgres, await_eq, await_rows, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::support::{Inbox, lengthen_lock_timeouts, message, with_header};
+use crate::support::{Inbox, deliver, lengthen_lock_timeouts, message, with_header};
 
 /// Stores each payload, and rejects an empty one.
 struct RecordText(&'static str);
@@ -52,7 +52,7 @@ impl Handler<ThingHappened> for RecordText {
 async fn database_with_entries() -> PgPool {
     let db = database(Postgres::shared().await.unwrap()).await;
     let table = "CREATE TABLE entries (id bigserial PRIMARY KEY, handler text, aggregate_id uuid, text text)";
-    sqlx::query(table).execute(&db).await.unwrap();
+    run(&db, table).await;
     lengthen_lock_timeouts(&db, &["inbox_sequences", "entries"]).await;
     db
 }
@@ -97,13 +97,13 @@ async fn a_plain_handler_applies_events_once_and_in_order() {
         "mine",
     );
 
-    let mut deliveries = consumer.deliver(&batch).await.unwrap();
+    let mut deliveries = deliver(&consumer, &batch).await;
     deliveries.sort_by_key(|delivery| *delivery == Outcome::Dead);
     assert_eq!(
         deliveries,
         [Outcome::Applied, Outcome::Applied, Outcome::Dead]
     );
-    consumer.deliver(&batch).await.unwrap();
+    deliver(&consumer, &batch).await;
 
     assert_eq!(entries(&db, "mine", healthy).await, ["one", "two"]);
     assert_eq!(
@@ -137,10 +137,7 @@ async fn two_subscriptions_share_one_process_and_one_database() {
         consumer(&db, &first, "first").deliver(last).await.unwrap(),
         [Outcome::Parked]
     );
-    sqlx::query("UPDATE parked_events SET next_attempt_at = now()")
-        .execute(&db)
-        .await
-        .unwrap();
+    run(&db, "UPDATE parked_events SET next_attempt_at = now()").await;
     assert_eq!(
         consumer(&db, &second, "second")
             .deliver_parked()
@@ -155,15 +152,8 @@ async fn two_subscriptions_share_one_process_and_one_database() {
         tokio::spawn(consumer(&db, subscription, handler).run(broker.clone(), stop.clone()))
     });
     for handler in ["first", "second"] {
-        eventually(
-            WAIT_TIMEOUT,
-            "each has its own effects, in order",
-            async || match entries(&db, handler, id).await {
-                texts if texts == ["1", "2", "3"] => Ok(()),
-                texts => Err(texts),
-            },
-        )
-        .await;
+        let texts = async || entries(&db, handler, id).await;
+        await_eq("each has its own effects", ["1", "2", "3"], texts).await;
     }
     stop.cancel();
     for consumer in running {
@@ -175,11 +165,7 @@ async fn two_subscriptions_share_one_process_and_one_database() {
 async fn with_history(start: Start) -> (TestOutbox, Stream, Inbox) {
     let outbox = TestOutbox::new().await;
     publish(&outbox, 1, 1..=2).await;
-    let stream = outbox
-        .jetstream
-        .get_stream(&outbox.name.name)
-        .await
-        .unwrap();
+    let stream = outbox.broker_stream().await;
     let mut inbox = Inbox::subscribed_to(&outbox).await;
     inbox.subscription = inbox.subscription.starting_at(start);
     (outbox, stream, inbox)
@@ -367,7 +353,7 @@ async fn an_unordered_subscription_knows_the_progress_of_its_events() {
         (event.id, event.aggregate, event.sequence)
     });
     let consumer = inbox.consumer();
-    consumer.deliver(&[applied, discarded]).await.unwrap();
+    deliver(&consumer, &[applied, discarded]).await;
     admin::resolve(
         &Operator::new(inbox.db.clone(), "DATABASE_URL", "test"),
         admin::InboxTable::DeadLetters,
@@ -378,7 +364,7 @@ async fn an_unordered_subscription_knows_the_progress_of_its_events() {
     )
     .await
     .unwrap();
-    consumer.deliver(&[dead]).await.unwrap();
+    deliver(&consumer, &[dead]).await;
 
     let progress = inbox.subscription.progress_of(&inbox.db, &events).await;
 

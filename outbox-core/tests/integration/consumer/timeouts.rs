@@ -1,6 +1,5 @@
 //! Timeouts take effect once, unless they are cancelled.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use outbox_core::config::RetentionConfig;
@@ -10,16 +9,17 @@ use outbox_core::testing::make_timeout_due;
 use outbox_core::timeouts::{Cancellation, Dispatcher, cancel, schedule};
 use outbox_core::{
     CallLimits, DomainEvent, Handler, HandlerError, Handlers, Outbox, Outcome, Received,
-    Subscription, Transaction, admin,
+    Subscription, Transaction,
 };
+use outboxctl::admin;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use test_support::things::{ThingHappened, WAIT_TIMEOUT, context, run};
+use test_support::things::{ThingHappened, WAIT_TIMEOUT, begin, context, run};
 use test_support::{await_rows, eventually};
 use uuid::Uuid;
 
 use crate::support::{
-    Inbox, Running, SHORT_ACK_WAIT, Transactions, message, quick, test_with_both_choices,
+    Inbox, Running, SHORT_ACK_WAIT, Transactions, deliver, message, quick, test_with_both_choices,
 };
 
 fn dispatcher(inbox: &Inbox) -> Dispatcher {
@@ -82,11 +82,7 @@ async fn only_a_committed_and_due_timeout_takes_effect_and_a_failing_one_holds_b
     )
     .await;
     assert_eq!(
-        inbox
-            .consumer()
-            .deliver(&[message(failing, 1, "apply")])
-            .await
-            .unwrap(),
+        deliver(&inbox.consumer(), &[message(failing, 1, "apply")]).await,
         [Outcome::Applied]
     );
 
@@ -148,10 +144,7 @@ async fn schedule_due(
     keys: impl IntoIterator<Item = impl ToString>,
     instruction: &str,
 ) {
-    let mut tx = Outbox::new(inbox.db.clone())
-        .begin(&context())
-        .await
-        .unwrap();
+    let mut tx = begin(&inbox.db).await;
     for key in keys {
         schedule(
             &mut tx,
@@ -166,10 +159,7 @@ async fn schedule_due(
 }
 
 async fn try_cancel(inbox: &Inbox, key: &str) -> bool {
-    let mut tx = Outbox::new(inbox.db.clone())
-        .begin(&context())
-        .await
-        .unwrap();
+    let mut tx = begin(&inbox.db).await;
     let cancellation = cancel::<ThingHappened>(&mut tx, key).await.unwrap();
     tx.commit().await.unwrap();
     cancellation == Cancellation::Cancelled
@@ -203,16 +193,10 @@ async fn a_timeout_whose_call_has_failed_is_not_cancelled() {
     let inbox = Inbox::new().await;
     schedule_due(&inbox, ["key"], "apply").await;
     let dispatcher = dispatcher(&inbox);
-    inbox
-        .handler
-        .is_dependency_down
-        .store(true, Ordering::SeqCst);
+    inbox.set_dependency_down(true);
     assert_eq!(dispatcher.run_once().await.unwrap(), 1);
     assert!(!try_cancel(&inbox, "key").await, "the call may have acted");
-    inbox
-        .handler
-        .is_dependency_down
-        .store(false, Ordering::SeqCst);
+    inbox.set_dependency_down(false);
     eventually(WAIT_TIMEOUT, "it is retried", async || {
         (dispatcher.run_once().await.unwrap() == 1).ok_or(())
     })
@@ -249,10 +233,7 @@ async fn a_timeout_does_not_wait_for_an_open_cancellation() {
     };
     schedule_due(&inbox, ["one", "other"], "call_until_released").await;
     let dispatcher = dispatcher(&inbox);
-    let mut tx = Outbox::new(inbox.db.clone())
-        .begin(&context())
-        .await
-        .unwrap();
+    let mut tx = begin(&inbox.db).await;
     let (processed, ()) = tokio::join!(dispatcher.run_once(), async {
         inbox.await_calls(1).await;
         for key in ["one", "other"] {

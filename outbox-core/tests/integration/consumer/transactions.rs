@@ -19,13 +19,14 @@ use outbox_core::{
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use sqlx::{AssertSqlSafe, Executor, PgPool};
+use test_support::sql::query_value;
 use test_support::things::{ThingHappened, broker, context, run, send_bursts_until};
 use test_support::{Nats, await_count, await_rows};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::support::Transactions::{self, Own, Shared};
-use crate::support::{Inbox, lengthen_lock_timeouts, message, test_with_both_choices};
+use crate::support::{Inbox, deliver, lengthen_lock_timeouts, message, test_with_both_choices};
 
 const BURST: i64 = 200;
 
@@ -123,7 +124,7 @@ impl Application {
     /// Delivers the events with these numbers at once.
     async fn deliver_burst(&self, numbers: Numbers, event: impl Fn(i64) -> WireMessage) {
         let events = Vec::from_iter(numbers.map(event));
-        self.consumer.deliver(&events).await.unwrap();
+        deliver(&self.consumer, &events).await;
     }
 
     /// Also waits until all have taken effect, because a slow machine parks some of them.
@@ -150,7 +151,7 @@ impl Application {
     }
 
     async fn count(&self, sql: &'static str) -> i64 {
-        sqlx::query_scalar(sql).fetch_one(&self.db).await.unwrap()
+        query_value(&self.db, sql).await
     }
 
     /// Asserts that `sql` counts wrong rows after a burst with shared transactions, and only then.
@@ -380,7 +381,7 @@ async fn few_of_300_events_wait_long_for_a_locked_row(transactions: Transactions
     let healthy = |number| event(number, 1, Sql("SELECT".to_owned()));
     let events = Vec::from_iter((0..300).map(locked).chain((300..320).map(healthy)));
 
-    let outcomes = application.consumer.deliver(&events).await.unwrap();
+    let outcomes = deliver(&application.consumer, &events).await;
 
     assert_eq!(outcomes[..300], [Parked; 300]);
     assert_eq!(outcomes[300..], [Applied; 20]);
@@ -473,7 +474,7 @@ async fn assert_remedy(application: &Application, habit: &str, error: &str, reme
         event("habit", 1, SqlAndAppend(habit.to_owned())),
         event("remedy", 1, SqlAndAppend(remedy.to_owned())),
     ];
-    let outcomes = application.consumer.deliver(&events).await.unwrap();
+    let outcomes = deliver(&application.consumer, &events).await;
     assert_eq!(outcomes, [Parked, Applied]);
     let db = &application.db;
     let query = sqlx::query_scalar("SELECT last_error FROM parked_events");

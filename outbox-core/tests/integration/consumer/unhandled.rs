@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use outbox_core::Outcome::{Applied, Parked};
-use outbox_core::admin::{self, DryRun, Operator, OperatorError};
 use outbox_core::config::{Backoff, ConsumerConfig};
 use outbox_core::consumer::Consumer;
 use outbox_core::nats::WireMessage;
 use outbox_core::{Handlers, Outbox, Start, Subscription};
+use outboxctl::admin::{self, DryRun, Operator, OperatorError};
 use serde_json::json;
 use test_support::await_rows;
 use test_support::things::{TestOutbox, ThingHappened, drain, run};
@@ -17,7 +17,7 @@ use uuid::Uuid;
 use super::releases::{
     NewType, NewVersion, Record, expire_new_release, publish, register_new_release, run_new_release,
 };
-use crate::support::{Inbox, Running, message, with_header};
+use crate::support::{Inbox, Running, deliver, message, with_header};
 
 const PARKED: &str = "SELECT reason, count(*) FROM parked_events GROUP BY 1 ORDER BY 1";
 const SKIPPED: &str = "SELECT count(*) FROM processed_events WHERE is_skipped";
@@ -107,10 +107,7 @@ async fn one_line_of_code_frees_the_events_that_wait() {
     let inbox = Inbox::new().await;
     let id = Uuid::now_v7();
     let messages = [of_type(id, 1, "NewType"), message(id, 2, "apply")];
-    assert_eq!(
-        inbox.consumer().deliver(&messages).await.unwrap(),
-        [Parked; 2]
-    );
+    assert_eq!(deliver(&inbox.consumer(), &messages).await, [Parked; 2]);
     assert_eq!(inbox.consumer().deliver_parked().await.unwrap(), 0);
 
     let ignoring = consumer(&inbox, inbox.handlers().ignoring(&["NewType"]));
@@ -127,9 +124,9 @@ async fn an_unknown_event_waits_inside_an_aggregate_batch_and_after_a_gap() {
         20 => of_type(batched, sequence, "NewType"),
         _ => message(batched, sequence, "apply"),
     });
-    consumer.deliver(&Vec::from_iter(messages)).await.unwrap();
+    deliver(&consumer, &Vec::from_iter(messages)).await;
     for message in [of_type(woken, 2, "NewType"), message(woken, 1, "apply")] {
-        consumer.deliver(&[message]).await.unwrap();
+        deliver(&consumer, &[message]).await;
     }
     while consumer.deliver_parked().await.unwrap() > 0 {}
 
@@ -302,11 +299,7 @@ async fn after_a_rollback_the_messages_of_a_wider_filter_wait_until_an_operator_
     publish_and_apply(&["1", "1"]).await;
 
     // The narrow release creates the durable again, as it does after the broker has lost it.
-    let stream = outbox
-        .jetstream
-        .get_stream(&outbox.name.name)
-        .await
-        .unwrap();
+    let stream = outbox.broker_stream().await;
     stream.delete_consumer("test-service").await.unwrap();
     let old = roll_back_and_publish().await;
     ignore(&inbox, &format!("subject {prefix}.*"))

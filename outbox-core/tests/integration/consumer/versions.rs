@@ -10,10 +10,11 @@ use outbox_core::{
 };
 use serde::{Deserialize, Serialize};
 use test_support::Postgres;
+use test_support::sql::run;
 use test_support::things::{TestOutbox, context, database, drain, messages};
 use uuid::Uuid;
 
-use crate::support::lengthen_lock_timeouts;
+use crate::support::{deliver, lengthen_lock_timeouts};
 
 #[derive(Serialize, Deserialize)]
 struct Total {
@@ -123,7 +124,7 @@ async fn consume(
 ) -> (Vec<Outcome>, Vec<(i64, Option<i64>)>) {
     let db = database(Postgres::shared().await.unwrap()).await;
     let table = "CREATE TABLE books (line bigserial PRIMARY KEY, amount bigint, tax bigint)";
-    sqlx::query(table).execute(&db).await.unwrap();
+    run(&db, table).await;
     lengthen_lock_timeouts(&db, &["inbox_sequences", "books"]).await;
     let subscription = Subscription::new(outbox.name.clone(), "books");
     let consumer = Consumer::new(
@@ -133,10 +134,11 @@ async fn consume(
         ConsumerConfig::default(),
     )
     .unwrap();
-    let deliveries = consumer
-        .deliver(&messages(&outbox.jetstream, &outbox.name.name).await)
-        .await
-        .unwrap();
+    let deliveries = deliver(
+        &consumer,
+        &messages(&outbox.jetstream, &outbox.name.name).await,
+    )
+    .await;
     let lines = sqlx::query_as("SELECT amount, tax FROM books ORDER BY line")
         .fetch_all(&db)
         .await

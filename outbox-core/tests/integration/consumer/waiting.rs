@@ -1,21 +1,21 @@
 //! Events that wait cost nothing, delay no other aggregate, and are never dropped.
 
 use std::num::NonZeroU32;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use outbox_core::CallLimits;
 use outbox_core::Outcome::{Applied, Dead, Parked};
-use outbox_core::admin::{self, Operator};
 use outbox_core::nats::WireMessage;
+use outboxctl::admin::{self, Operator};
 use serde_json::json;
 use sqlx::postgres::PgPoolOptions;
+use test_support::sql::query_value;
 use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain, replication, run};
 use test_support::{await_rows, eventually};
 use uuid::Uuid;
 
 use crate::support::{
-    Inbox, Transactions, message, retry_until_applied, test_with_both_choices, with_header,
+    Inbox, Transactions, deliver, message, retry_until_applied, test_with_both_choices, with_header,
 };
 
 /// The first events of `count` new aggregates.
@@ -55,21 +55,22 @@ async fn a_gap_is_reported_and_never_polled_and_heals_when_its_event_arrives() {
     let inbox = Inbox::new().await;
     let consumer = inbox.consumer();
     let id = Uuid::now_v7();
-    consumer
-        .deliver(&[1, 4, 5].map(|sequence| message(id, sequence, "apply")))
-        .await
-        .unwrap();
+    deliver(
+        &consumer,
+        &[1, 4, 5].map(|sequence| message(id, sequence, "apply")),
+    )
+    .await;
     run(&inbox.db, A_DAY_LATER).await;
     assert_eq!(consumer.deliver_parked().await.unwrap(), 0);
     assert_eq!(gaps(&inbox).await, [(id, 2, 3)]);
 
     assert_eq!(
-        consumer.deliver(&[message(id, 2, "apply")]).await.unwrap(),
+        deliver(&consumer, &[message(id, 2, "apply")]).await,
         [Applied]
     );
     assert_eq!(gaps(&inbox).await, [(id, 3, 3)]);
     assert_eq!(
-        consumer.deliver(&[message(id, 3, "apply")]).await.unwrap(),
+        deliver(&consumer, &[message(id, 3, "apply")]).await,
         [Applied]
     );
     assert_eq!(gaps(&inbox).await, []);
@@ -89,7 +90,7 @@ async fn a_retry_or_a_dead_letter_explains_a_gap_in_any_order_of_arrival() {
             message(other, 2, "apply"),
             message(other, 1, instruction),
         ] {
-            consumer.deliver(&[event]).await.unwrap();
+            deliver(&consumer, &[event]).await;
         }
     }
     run(&inbox.db, A_DAY_LATER).await;
@@ -108,13 +109,14 @@ async fn both_events_with_one_sequence_are_woken() {
     let consumer = inbox.consumer();
     let id = Uuid::now_v7();
     assert_eq!(
-        consumer
-            .deliver(&[message(id, 2, "apply"), message(id, 2, "apply")])
-            .await
-            .unwrap(),
+        deliver(
+            &consumer,
+            &[message(id, 2, "apply"), message(id, 2, "apply")]
+        )
+        .await,
         [Parked; 2]
     );
-    consumer.deliver(&[message(id, 1, "apply")]).await.unwrap();
+    deliver(&consumer, &[message(id, 1, "apply")]).await;
     assert_eq!(consumer.deliver_parked().await.unwrap(), 2);
     assert_eq!(inbox.effects(id).await, [1, 2]);
     assert_eq!(
@@ -131,33 +133,21 @@ async fn thousands_of_events_behind_a_dead_letter_are_not_touched_by_another_ret
     let consumer = inbox.consumer();
     let [stuck, other] = [(); 2].map(|()| Uuid::now_v7());
     assert_eq!(
-        consumer
-            .deliver(&[message(stuck, 1, "reject_when_called")])
-            .await
-            .unwrap(),
+        deliver(&consumer, &[message(stuck, 1, "reject_when_called")]).await,
         [Dead]
     );
     for first in (2..6_002).step_by(500) {
         let followers: Vec<_> = (first..first + 500)
             .map(|sequence| message(stuck, sequence, "apply"))
             .collect();
-        assert_eq!(consumer.deliver(&followers).await.unwrap(), [Parked; 500]);
+        assert_eq!(deliver(&consumer, &followers).await, [Parked; 500]);
     }
-    inbox
-        .handler
-        .is_dependency_down
-        .store(true, Ordering::SeqCst);
+    inbox.set_dependency_down(true);
     assert_eq!(
-        consumer
-            .deliver(&[message(other, 1, "apply")])
-            .await
-            .unwrap(),
+        deliver(&consumer, &[message(other, 1, "apply")]).await,
         [Parked]
     );
-    inbox
-        .handler
-        .is_dependency_down
-        .store(false, Ordering::SeqCst);
+    inbox.set_dependency_down(false);
 
     run(&inbox.db, A_DAY_LATER).await;
     assert_eq!(consumer.deliver_parked().await.unwrap(), 1);
@@ -184,7 +174,7 @@ async fn events_that_stop_waiting_at_the_same_time_do_not_compete_for_their_aggr
 
     let park_followers = async {
         inbox.await_calls(1).await;
-        assert_eq!(consumer.deliver(&followers).await.unwrap(), [Parked; 5]);
+        assert_eq!(deliver(&consumer, &followers).await, [Parked; 5]);
         inbox.handler.released.notify_waiters();
     };
     let (outcomes, ()) = tokio::join!(consumer.deliver(&first), park_followers);
@@ -199,16 +189,9 @@ async fn in_an_outage_each_event_gets_its_first_call_and_retries_stay_within_the
     const EVENTS: usize = 300;
     let outbox = TestOutbox::new().await;
     let inbox = Inbox::subscribed_to(&outbox).await;
-    inbox
-        .handler
-        .is_dependency_down
-        .store(true, Ordering::SeqCst);
+    inbox.set_dependency_down(true);
     assert_eq!(
-        inbox
-            .consumer()
-            .deliver(&first_events(EVENTS, "apply"))
-            .await
-            .unwrap(),
+        deliver(&inbox.consumer(), &first_events(EVENTS, "apply")).await,
         [Parked; EVENTS]
     );
     assert_eq!(inbox.calls(), EVENTS);
@@ -227,10 +210,7 @@ async fn in_an_outage_each_event_gets_its_first_call_and_retries_stay_within_the
     .await;
 
     // Without the tokens of its successes, the backlog would take more than a minute.
-    inbox
-        .handler
-        .is_dependency_down
-        .store(false, Ordering::SeqCst);
+    inbox.set_dependency_down(false);
     await_rows(
         &inbox.db,
         "SELECT count(*) FROM effects",
@@ -249,7 +229,7 @@ async fn healthy_events_pay_for_few_retries_of_the_events_that_keep_failing() {
     let inbox = Inbox::subscribed_to(&outbox).await;
     let consumer = inbox.consumer();
     let bad = first_events(BAD_EVENTS, "query_unavailable_database");
-    assert_eq!(consumer.deliver(&bad).await.unwrap(), [Parked; BAD_EVENTS]);
+    assert_eq!(deliver(&consumer, &bad).await, [Parked; BAD_EVENTS]);
     let await_more_calls_than = async |calls| {
         eventually(WAIT_TIMEOUT, "retries go on", async || {
             (inbox.calls() > calls).ok_or(inbox.calls())
@@ -262,10 +242,7 @@ async fn healthy_events_pay_for_few_retries_of_the_events_that_keep_failing() {
     let running = inbox.run(|_| ()).await;
     await_more_calls_than(BAD_EVENTS).await;
     let good = first_events(GOOD_EVENTS, "apply");
-    assert_eq!(
-        consumer.deliver(&good).await.unwrap(),
-        [Applied; GOOD_EVENTS]
-    );
+    assert_eq!(deliver(&consumer, &good).await, [Applied; GOOD_EVENTS]);
 
     // The last of these retries have to wait for the budget's minimum rate.
     let earned = GOOD_EVENTS / 5;
@@ -283,27 +260,19 @@ async fn an_event_that_fails_once_is_retried_before_hundreds_that_always_fail() 
     let outbox = TestOutbox::new().await;
     let inbox = Inbox::subscribed_to(&outbox).await;
     let consumer = inbox.consumer();
-    consumer
-        .deliver(&first_events(BAD_EVENTS, "query_unavailable_database"))
-        .await
-        .unwrap();
+    deliver(
+        &consumer,
+        &first_events(BAD_EVENTS, "query_unavailable_database"),
+    )
+    .await;
     run(&inbox.db, A_DAY_LATER).await;
     let good = Uuid::now_v7();
-    inbox
-        .handler
-        .is_dependency_down
-        .store(true, Ordering::SeqCst);
+    inbox.set_dependency_down(true);
     assert_eq!(
-        consumer
-            .deliver(&[message(good, 1, "apply")])
-            .await
-            .unwrap(),
+        deliver(&consumer, &[message(good, 1, "apply")]).await,
         [Parked]
     );
-    inbox
-        .handler
-        .is_dependency_down
-        .store(false, Ordering::SeqCst);
+    inbox.set_dependency_down(false);
 
     let running = inbox.run(|_| ()).await;
     inbox.await_effects_of(good, &[1]).await;
@@ -316,14 +285,11 @@ async fn a_paused_handler_gets_no_call_and_holds_back_no_other_type() {
     let inbox = Inbox::new().await;
     let consumer = inbox.consumer_with(|config| config.max_attempts = 1);
     assert_eq!(
-        consumer
-            .deliver(&first_events(1, "ask_for_a_pause"))
-            .await
-            .unwrap(),
+        deliver(&consumer, &first_events(1, "ask_for_a_pause")).await,
         [Parked]
     );
     assert_eq!(
-        consumer.deliver(&first_events(20, "apply")).await.unwrap(),
+        deliver(&consumer, &first_events(20, "apply")).await,
         [Parked; 20]
     );
     let other_type = with_header(
@@ -331,7 +297,7 @@ async fn a_paused_handler_gets_no_call_and_holds_back_no_other_type() {
         "ce-type",
         Some("Ignored"),
     );
-    assert_eq!(consumer.deliver(&[other_type]).await.unwrap(), [Applied]);
+    assert_eq!(deliver(&consumer, &[other_type]).await, [Applied]);
 
     assert_eq!(inbox.calls(), 1);
     let waiting = "SELECT reason, attempts, count(*) FROM parked_events
@@ -350,11 +316,7 @@ async fn calls_keep_to_the_rate() {
     };
     let started_at = Instant::now();
     assert_eq!(
-        inbox
-            .consumer()
-            .deliver(&first_events(21, "apply"))
-            .await
-            .unwrap(),
+        deliver(&inbox.consumer(), &first_events(21, "apply")).await,
         [Applied; 21]
     );
     assert!(started_at.elapsed() >= Duration::from_secs(1));
@@ -380,18 +342,12 @@ async fn assert_retries_use_half_of(connections: u32, transactions: Transactions
         .unwrap();
     let admin = std::mem::replace(&mut inbox.db, small_pool);
     let consumer = inbox.consumer();
-    inbox
-        .handler
-        .is_dependency_down
-        .store(true, Ordering::SeqCst);
+    inbox.set_dependency_down(true);
     assert_eq!(
-        consumer.deliver(&first_events(10, "apply")).await.unwrap(),
+        deliver(&consumer, &first_events(10, "apply")).await,
         [Parked; 10]
     );
-    inbox
-        .handler
-        .is_dependency_down
-        .store(false, Ordering::SeqCst);
+    inbox.set_dependency_down(false);
 
     // The statement of each retry hangs until this lock is released.
     let hang = "CREATE TABLE slow AS SELECT event_id FROM parked_events;
@@ -405,16 +361,13 @@ async fn assert_retries_use_half_of(connections: u32, transactions: Transactions
     run(&admin, hang).await;
     run(&admin, A_DAY_LATER).await;
     let mut holder = admin.begin().await.unwrap();
-    sqlx::query("SELECT pg_advisory_xact_lock(1)")
-        .execute(&mut *holder)
-        .await
-        .unwrap();
+    run(&mut *holder, "SELECT pg_advisory_xact_lock(1)").await;
     let (retried, ()) = tokio::join!(consumer.deliver_parked(), async {
         inbox.await_calls(20).await;
         let hanging = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
         await_rows(&admin, hanging, &[&(connections / 2).to_string()]).await;
         assert_eq!(
-            consumer.deliver(&first_events(5, "apply")).await.unwrap(),
+            deliver(&consumer, &first_events(5, "apply")).await,
             [Applied; 5]
         );
         holder.rollback().await.unwrap();
@@ -443,10 +396,7 @@ async fn the_sql_error_of_one_event_closes_no_connection() {
     let running = inbox.run(|_| ()).await;
     await_rows(&inbox.db, "SELECT count(*) FROM stream_checkpoints", &["1"]).await;
     let mut held = inbox.db.acquire().await.unwrap();
-    let backend: i32 = sqlx::query_scalar("SELECT pg_backend_pid()")
-        .fetch_one(&mut *held)
-        .await
-        .unwrap();
+    let backend: i32 = query_value(&mut *held, "SELECT pg_backend_pid()").await;
     drop(held);
 
     outbox

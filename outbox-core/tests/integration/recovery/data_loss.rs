@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 
+use test_support::sql::run;
 use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain, replay};
 use test_support::{Nats, eventually};
 use tokio_util::sync::CancellationToken;
@@ -76,16 +77,13 @@ async fn events_of_a_deleted_stream_are_published_again() {
     // As retention does, but before the stream's own time.
     let removed = "WITH removed AS (DELETE FROM outbox_deliveries WHERE stream_sequence <= 2 RETURNING event_id)
                    DELETE FROM outbox_events USING removed WHERE outbox_events.event_id = removed.event_id";
-    sqlx::query(removed).execute(&outbox.db).await.unwrap();
-    sqlx::query("UPDATE outbox_retention_watermark SET stream_sequence = 2")
-        .execute(&outbox.db)
-        .await
-        .unwrap();
-    outbox
-        .jetstream
-        .delete_stream(&outbox.name.name)
-        .await
-        .unwrap();
+    run(&outbox.db, removed).await;
+    run(
+        &outbox.db,
+        "UPDATE outbox_retention_watermark SET stream_sequence = 2",
+    )
+    .await;
+    outbox.delete_stream().await;
 
     let stop = CancellationToken::new();
     let running = tokio::spawn(outbox.quick_relay().run(stop.clone()));
@@ -107,14 +105,7 @@ async fn a_purge_is_recorded_once_and_is_not_undone() {
     let outbox = TestOutbox::new().await;
     outbox.insert(Uuid::now_v7(), 1..=5, THING).await;
     drain(&outbox.relay()).await;
-    outbox
-        .jetstream
-        .get_stream(&outbox.name.name)
-        .await
-        .unwrap()
-        .purge()
-        .await
-        .unwrap();
+    outbox.broker_stream().await.purge().await.unwrap();
     for _ in 0..2 {
         outbox.relay().verify().await;
         assert_eq!(
@@ -130,11 +121,7 @@ async fn a_second_purge_is_recorded_too() {
     let outbox = TestOutbox::new().await;
     outbox.insert(Uuid::now_v7(), 1..=5, THING).await;
     drain(&outbox.relay()).await;
-    let stream = outbox
-        .jetstream
-        .get_stream(&outbox.name.name)
-        .await
-        .unwrap();
+    let stream = outbox.broker_stream().await;
     for (up_to, last) in [(4, 3), (6, 5)] {
         stream.purge().sequence(up_to).await.unwrap();
         outbox.relay().verify().await;
@@ -143,10 +130,11 @@ async fn a_second_purge_is_recorded_too() {
             [incident("stream_purged", 1, last, last)]
         );
     }
-    sqlx::query("UPDATE data_loss_incidents SET resolved_at = now()")
-        .execute(&outbox.db)
-        .await
-        .unwrap();
+    run(
+        &outbox.db,
+        "UPDATE data_loss_incidents SET resolved_at = now()",
+    )
+    .await;
     outbox.relay().verify().await;
     assert_eq!(
         incidents(&outbox).await.len(),
@@ -161,7 +149,7 @@ async fn a_purge_begins_at_its_lowest_sequence_although_that_was_marked_last() {
     outbox.insert(Uuid::now_v7(), 1..=5, THING).await;
     drain(&outbox.relay()).await;
     let late = "UPDATE outbox_deliveries SET published_at = now() WHERE stream_sequence <= 2";
-    sqlx::query(late).execute(&outbox.db).await.unwrap();
+    run(&outbox.db, late).await;
     let stream = outbox.jetstream.get_stream(&outbox.name.name).await;
     stream.unwrap().purge().await.unwrap();
 
@@ -179,15 +167,8 @@ async fn a_message_that_has_expired_is_no_loss() {
     outbox.insert(Uuid::now_v7(), 1..=5, THING).await;
     drain(&outbox.relay()).await;
     let age = "UPDATE outbox_deliveries SET published_at = published_at - interval '8 days'";
-    sqlx::query(age).execute(&outbox.db).await.unwrap();
-    outbox
-        .jetstream
-        .get_stream(&outbox.name.name)
-        .await
-        .unwrap()
-        .purge()
-        .await
-        .unwrap();
+    run(&outbox.db, age).await;
+    outbox.broker_stream().await.purge().await.unwrap();
     outbox.relay().verify().await;
     assert_eq!(incidents(&outbox).await, []);
 }
@@ -199,12 +180,8 @@ async fn lost_events_are_republished_after_the_database_clock_went_back() {
     outbox.insert(id, 1..=5, THING).await;
     drain(&outbox.relay()).await;
     let ahead = "UPDATE outbox_deliveries SET published_at = published_at + interval '1 hour' WHERE aggregate_sequence > 3";
-    sqlx::query(ahead).execute(&outbox.db).await.unwrap();
-    outbox
-        .jetstream
-        .delete_stream(&outbox.name.name)
-        .await
-        .unwrap();
+    run(&outbox.db, ahead).await;
+    outbox.delete_stream().await;
     relay_until_published(&outbox, id, 5).await;
 }
 
@@ -261,10 +238,11 @@ async fn an_ack_from_an_earlier_stream_epoch_marks_nothing() {
     nats.freeze().await.unwrap();
     let batch = tokio::spawn(async move { relay.run_once().await.unwrap() });
     await_count(&outbox, "lease_id IS NOT NULL", 1).await;
-    sqlx::query("UPDATE outbox_stream_epoch SET epoch = epoch + 1")
-        .execute(&outbox.db)
-        .await
-        .unwrap();
+    run(
+        &outbox.db,
+        "UPDATE outbox_stream_epoch SET epoch = epoch + 1",
+    )
+    .await;
     nats.thaw().await.unwrap();
 
     let batch = batch.await.unwrap();

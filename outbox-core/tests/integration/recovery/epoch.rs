@@ -8,7 +8,7 @@ use outbox_core::telemetry::Health;
 use outbox_core::{Error, Outbox, Runtime, RuntimeConfig, WriteRefusal};
 use serde_json::json;
 use sqlx::PgPool;
-use test_support::things::{TestOutbox, ThingHappened, WAIT_TIMEOUT, context, run};
+use test_support::things::{TestOutbox, ThingHappened, WAIT_TIMEOUT, begin, context, run};
 use test_support::{Nats, Postgres, await_rows, eventually};
 
 use super::restore::{await_open_barrier, begin_new_epoch, reconcile};
@@ -137,10 +137,7 @@ async fn the_runbook_ends_the_wait_for_the_broker_and_the_comparison_still_follo
 
         let state = wait_without_broker(&fixture, &fixture.db).await;
         assert_eq!(state, (true, String::new()));
-        Outbox::new(fixture.db.clone())
-            .begin(&context())
-            .await
-            .unwrap();
+        begin(&fixture.db).await;
         let is_compared = "SELECT compared_epoch IS NOT DISTINCT FROM database_epoch() FROM outbox_reconciled_epoch";
         await_rows(&fixture.db, is_compared, &["f"]).await;
         reconcile(&fixture).await;

@@ -2,10 +2,10 @@
 
 use async_nats::jetstream::stream::Stream;
 use futures::{FutureExt, StreamExt};
-use outbox_core::admin::{self, DryRun, Operator};
 use outbox_core::db::write_source;
 use outbox_core::internal::StreamCheck;
 use outbox_core::{AggregateId, Broker};
+use outboxctl::admin::{self, DryRun, Operator};
 use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain};
 use test_support::{Nats, await_rows, eventually};
 use tokio::task::unconstrained;
@@ -32,11 +32,7 @@ impl Fixture {
         let outbox = TestOutbox::on(nats).await;
         write_source(&outbox.db, &outbox.name).await.unwrap();
         let fixture = Self {
-            stream: outbox
-                .jetstream
-                .get_stream(&outbox.name.name)
-                .await
-                .unwrap(),
+            stream: outbox.broker_stream().await,
             operator: Operator::new(outbox.db.clone(), "DATABASE_URL", "alice"),
             broker: outbox.stream().broker().clone(),
             outbox,

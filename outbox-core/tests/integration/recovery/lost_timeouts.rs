@@ -12,8 +12,9 @@ use outbox_core::testing::{TestInbox, envelope, make_timeout_due};
 use outbox_core::timeouts::{self, Dispatcher};
 use outbox_core::{
     BoxError, CallLimits, DomainEvent, Envelope, ExternalHandler, Handler, HandlerError, Handlers,
-    Outbox, Outcome, Received, Repairer, Runtime, RuntimeConfig, Subscription, Transaction, admin,
+    Outbox, Outcome, Received, Repairer, Runtime, RuntimeConfig, Subscription, Transaction,
 };
+use outboxctl::admin;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use test_support::things::{TestOutbox, ThingHappened, WAIT_TIMEOUT, context, drain, run};

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use outbox_core::Outbox;
 use outbox_core::config::RetentionConfig;
 use outbox_core::internal::{Check, InboxCheck, Retention, read_database_epoch};
-use outbox_core::{Outbox, admin};
+use outboxctl::admin;
 use sqlx::PgPool;
 use test_support::await_rows;
 use test_support::things::{TestOutbox, drain, run};

@@ -1,7 +1,6 @@
 //! A process asks who else serves its names before it uses the broker.
 
 use std::assert_matches;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -19,7 +18,7 @@ use test_support::things::{
 use test_support::{Nats, Postgres, Proxy, await_rows, eventually};
 use uuid::Uuid;
 
-use crate::support::{Inbox, Running, message, quick};
+use crate::support::{Inbox, Running, deliver, message, quick};
 
 const INCIDENTS: &str = "SELECT kind FROM data_loss_incidents";
 const PUBLISHED: &str =
@@ -89,14 +88,10 @@ async fn a_second_database_does_no_work_until_the_other_instances_have_stopped()
 
     // The copy has a parked event and a timeout, and both are due.
     let copy = Inbox::subscribed_to(&producer).await;
-    copy.handler
-        .is_dependency_down
-        .store(true, Ordering::SeqCst);
+    copy.set_dependency_down(true);
     let event = message(Uuid::now_v7(), 1, "apply");
-    copy.consumer().deliver(&[event]).await.unwrap();
-    copy.handler
-        .is_dependency_down
-        .store(false, Ordering::SeqCst);
+    deliver(&copy.consumer(), &[event]).await;
+    copy.set_dependency_down(false);
     let outbox =
         Outbox::new(copy.db.clone()).with_telemetry(copy.health.clone(), Default::default());
     let mut tx = outbox.begin(&context()).await.unwrap();

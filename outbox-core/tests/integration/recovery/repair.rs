@@ -8,8 +8,9 @@ use outbox_core::db::DbErrorClass;
 use outbox_core::telemetry::Health;
 use outbox_core::{
     BoxError, Envelope, Error, LossScope, Outbox, Repairer, Runtime, RuntimeConfig, Transaction,
-    WriteRefusal, admin,
+    WriteRefusal,
 };
+use outboxctl::admin;
 use serde_json::json;
 use test_support::things::{TestOutbox, ThingHappened, WAIT_TIMEOUT, context, drain, run};
 use test_support::{await_rows, eventually};

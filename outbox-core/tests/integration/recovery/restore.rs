@@ -7,10 +7,11 @@ use outbox_core::db::DbErrorClass;
 use outbox_core::internal::{Check, OutboxCheck, Retention, read_database_epoch};
 use outbox_core::testing::TestInbox;
 use outbox_core::{
-    Error, Handler, HandlerError, Handlers, Outcome, Received, Transaction, admin, append,
-    append_next,
+    Error, Handler, HandlerError, Handlers, Outcome, Received, Transaction, append, append_next,
 };
+use outboxctl::admin;
 use serde_json::json;
+use test_support::sql::{query_value, query_values, run_with};
 use test_support::things::{TestOutbox, ThingHappened, context, drain, replay, run};
 use uuid::Uuid;
 
@@ -114,21 +115,18 @@ pub(super) async fn lose_everything(outbox: &TestOutbox) {
 }
 
 pub(super) async fn unresolved(outbox: &TestOutbox) -> i64 {
-    sqlx::query_scalar("SELECT count(*) FROM recovered_events WHERE resolved_at IS NULL")
-        .fetch_one(&outbox.db)
-        .await
-        .unwrap()
+    query_value(
+        &outbox.db,
+        "SELECT count(*) FROM recovered_events WHERE resolved_at IS NULL",
+    )
+    .await
 }
 
 /// Removes an event as a restored backup would.
 async fn lose_event(outbox: &TestOutbox, event: Uuid) {
     for table in ["outbox_deliveries", "outbox_events"] {
         let sql = format!("DELETE FROM {table} WHERE event_id = $1");
-        sqlx::query(sqlx::AssertSqlSafe(sql))
-            .bind(event)
-            .execute(&outbox.db)
-            .await
-            .unwrap();
+        run_with(&outbox.db, &sql, event).await;
     }
 }
 
@@ -237,10 +235,11 @@ async fn events_that_retention_removed_are_not_backfilled() {
     let event = outbox.append(Uuid::now_v7(), 1).await;
     drain(&outbox.relay()).await;
     lose_event(&outbox, event).await;
-    sqlx::query("UPDATE outbox_retention_watermark SET stream_sequence = 1")
-        .execute(&outbox.db)
-        .await
-        .unwrap();
+    run(
+        &outbox.db,
+        "UPDATE outbox_retention_watermark SET stream_sequence = 1",
+    )
+    .await;
     begin_new_epoch(&outbox).await;
     reconcile(&outbox).await;
     assert_eq!(unresolved(&outbox).await, 0);
@@ -282,10 +281,8 @@ async fn a_checkpoint_of_an_earlier_epoch_is_not_recorded() {
         (read_database_epoch(&outbox.db).await.unwrap(), 1),
     ] {
         check(&outbox).run_once(&epoch).await.unwrap();
-        let recorded: i64 = sqlx::query_scalar("SELECT count(*) FROM stream_checkpoints")
-            .fetch_one(&outbox.db)
-            .await
-            .unwrap();
+        let recorded: i64 =
+            query_value(&outbox.db, "SELECT count(*) FROM stream_checkpoints").await;
         assert_eq!(recorded, expected);
     }
 }
@@ -299,15 +296,12 @@ async fn a_lost_event_of_a_new_stream_is_not_taken_for_a_removed_one() {
         drain(&outbox.relay()).await;
         lose_event(&outbox, event).await;
     }
-    sqlx::query("UPDATE outbox_retention_watermark SET stream_sequence = 3")
-        .execute(&outbox.db)
-        .await
-        .unwrap();
-    outbox
-        .jetstream
-        .delete_stream(&outbox.name.name)
-        .await
-        .unwrap();
+    run(
+        &outbox.db,
+        "UPDATE outbox_retention_watermark SET stream_sequence = 3",
+    )
+    .await;
+    outbox.delete_stream().await;
     outbox.stream().ensure().await.unwrap();
     outbox.relay().verify().await;
 
@@ -417,9 +411,6 @@ async fn an_event_that_outbox_and_stream_both_lost_stays_an_incident() {
     );
     let open = "SELECT concat_ws(' ', kind, first_sequence, last_sequence) FROM data_loss_incidents
                 WHERE resolved_at IS NULL ORDER BY kind";
-    let open: Vec<String> = sqlx::query_scalar(open)
-        .fetch_all(&outbox.db)
-        .await
-        .unwrap();
+    let open: Vec<String> = query_values(&outbox.db, open).await;
     assert_eq!(open, ["messages_missed 2 2", "stream_unrecoverable 2 2"]);
 }

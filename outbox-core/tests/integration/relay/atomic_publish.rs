@@ -12,14 +12,7 @@ async fn checked_relay(
     outbox: &TestOutbox,
     settings: impl FnOnce(&mut stream::Config),
 ) -> TestRelay {
-    let mut config = outbox
-        .jetstream
-        .get_stream(&outbox.name.name)
-        .await
-        .unwrap()
-        .cached_info()
-        .config
-        .clone();
+    let mut config = outbox.broker_stream().await.cached_info().config.clone();
     settings(&mut config);
     outbox.jetstream.update_stream(config).await.unwrap();
     let stream = outbox.stream();

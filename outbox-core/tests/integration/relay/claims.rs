@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use serde_json::json;
+use test_support::sql::run_with;
 use test_support::things::{TestOutbox, WAIT_TIMEOUT, drain};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -73,11 +74,7 @@ async fn an_event_behind_another_relays_claim_waits_for_it() {
     // As another relay's claim does, for as long as its statement runs.
     let mut claim = outbox.db.begin().await.unwrap();
     let lock = "SELECT FROM outbox_deliveries WHERE aggregate_id = $1::text AND aggregate_sequence = 1 FOR UPDATE";
-    sqlx::query(lock)
-        .bind(held)
-        .execute(&mut *claim)
-        .await
-        .unwrap();
+    run_with(&mut *claim, lock, held).await;
 
     let relay = outbox.relay();
     relay.run_once().await.unwrap();

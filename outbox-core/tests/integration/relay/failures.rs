@@ -7,10 +7,11 @@ use outbox_core::config::{RelayConfig, StreamConfig};
 use outbox_core::nats::OutboxStream;
 use outbox_core::{EventContext, append};
 use serde_json::json;
+use test_support::sql::run;
 use test_support::things::{
     TestOutbox, TestRelay, ThingHappened, WAIT_TIMEOUT, drain, remove_stream_limits,
 };
-use test_support::{Nats, eventually};
+use test_support::{Nats, assert_contains, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -114,7 +115,7 @@ async fn a_transient_error_is_retried_and_its_followers_wait() {
     );
     // The jitter may have chosen a short wait.
     let later = "UPDATE outbox_deliveries SET next_attempt_at = now() + interval '1 hour' WHERE next_attempt_at > scheduled_at";
-    sqlx::query(later).execute(&outbox.db).await.unwrap();
+    run(&outbox.db, later).await;
     let refused = outbox.state(second, 1).await;
     assert!(
         refused.attempts == 0 && !refused.is_due && !refused.is_leased,
@@ -138,18 +139,12 @@ async fn a_transient_error_is_retried_and_its_followers_wait() {
     );
 
     // Free the stream and end the backoff.
-    outbox
-        .jetstream
-        .get_stream(&outbox.name.name)
-        .await
-        .unwrap()
-        .purge()
-        .await
-        .unwrap();
-    sqlx::query("UPDATE outbox_deliveries SET next_attempt_at = now()")
-        .execute(&outbox.db)
-        .await
-        .unwrap();
+    outbox.broker_stream().await.purge().await.unwrap();
+    run(
+        &outbox.db,
+        "UPDATE outbox_deliveries SET next_attempt_at = now()",
+    )
+    .await;
     assert_eq!(drain(&relay).await.published, 2);
     assert_eq!(outbox.published_of(second).await, [1, 2]);
 }
@@ -213,38 +208,17 @@ async fn an_unsendable_row_fails_at_once_and_delays_no_other() {
     let damage = damage
         .replace("{no_context}", &no_context.to_string())
         .replace("{no_date}", &no_date.to_string());
-    sqlx::raw_sql(sqlx::AssertSqlSafe(damage))
-        .execute(&outbox.db)
-        .await
-        .unwrap();
+    run(&outbox.db, &damage).await;
     outbox.append(healthy, 1).await;
     let total = drain(&outbox.relay()).await;
     assert_eq!((total.published, total.failed), (1, 4));
     assert!(outbox.state(long_type, 1).await.is_failed);
-    assert!(
-        outbox
-            .state(large_header, 1)
-            .await
-            .last_error
-            .unwrap()
-            .contains("header size exceeds")
-    );
-    assert!(
-        outbox
-            .state(no_context, 1)
-            .await
-            .last_error
-            .unwrap()
-            .contains("not an object of strings")
-    );
-    assert!(
-        outbox
-            .state(no_date, 1)
-            .await
-            .last_error
-            .unwrap()
-            .contains("created_at")
-    );
+    let error = outbox.state(large_header, 1).await.last_error;
+    assert_contains(&error.unwrap(), &["header size exceeds"]);
+    let error = outbox.state(no_context, 1).await.last_error;
+    assert_contains(&error.unwrap(), &["not an object of strings"]);
+    let error = outbox.state(no_date, 1).await.last_error;
+    assert_contains(&error.unwrap(), &["created_at"]);
 }
 
 #[tokio::test]
@@ -335,11 +309,7 @@ async fn a_missing_stream_is_recreated_and_no_waiting_event_fails() {
 #[tokio::test]
 async fn in_a_full_stream_unsendable_events_fail_and_the_rest_wait() {
     let outbox = TestOutbox::on(Nats::shared().await.unwrap()).await;
-    let stream = outbox
-        .jetstream
-        .get_stream(&outbox.name.name)
-        .await
-        .unwrap();
+    let stream = outbox.broker_stream().await;
     let config = stream.cached_info().config.clone();
     outbox
         .jetstream
@@ -411,7 +381,7 @@ async fn events_on_a_forbidden_subject_back_off_and_delay_no_other() {
     );
     let forbidden =
         "SELECT outbox_append('thing', n, 1, 'Forbidden', '{}') FROM generate_series(1, 2000) n";
-    sqlx::query(forbidden).execute(&outbox.db).await.unwrap();
+    run(&outbox.db, forbidden).await;
     let stop = CancellationToken::new();
     let running = tokio::spawn(
         TestRelay::new(outbox.db.clone(), stream, RelayConfig::default()).run(stop.clone()),

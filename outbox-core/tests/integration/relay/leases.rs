@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 use outbox_core::Broker;
 use outbox_core::config::{RelayConfig, StreamConfig};
 use outbox_core::nats::OutboxStream;
+use test_support::sql::{query_value, run};
 use test_support::things::{TestOutbox, TestRelay, WAIT_TIMEOUT, drain};
-use test_support::{Nats, Proxy, eventually};
+use test_support::{Nats, Proxy, await_eq, eventually};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -22,15 +23,8 @@ async fn a_dead_relay_is_replaced_when_its_lease_expires_and_not_before() {
     let relay = outbox.relay();
     assert_eq!(relay.run_once().await.unwrap().claimed, 0);
     assert!(outbox.state(id, 1).await.is_leased);
-    eventually(
-        WAIT_TIMEOUT,
-        "another relay publishes it",
-        async || match relay.run_once().await.unwrap() {
-            batch if batch.published == 1 => Ok(()),
-            batch => Err(batch),
-        },
-    )
-    .await;
+    let published = async || relay.run_once().await.unwrap().published;
+    await_eq("another relay publishes it", 1, published).await;
 }
 
 #[tokio::test]
@@ -56,10 +50,7 @@ async fn a_relay_that_lost_its_lease_changes_nothing() {
     await_count(&outbox, "lease_id IS NOT NULL", 3).await;
     let open = "SELECT count(*) FROM pg_stat_activity
                 WHERE datname = current_database() AND state LIKE 'idle in transaction%'";
-    let open: i64 = sqlx::query_scalar(open)
-        .fetch_one(&outbox.db)
-        .await
-        .unwrap();
+    let open: i64 = query_value(&outbox.db, open).await;
     assert_eq!(open, 0, "no transaction waits for the broker");
     // As if its lease had expired and another relay had taken them.
     for sequence in 1..=3 {
@@ -117,7 +108,7 @@ async fn a_relay_without_its_lease_starts_no_further_publish() {
     let batch = tokio::spawn(async move { relay.run_once().await.unwrap() });
     await_count(&outbox, "lease_id IS NOT NULL", EVENTS).await;
     let take_over = "UPDATE outbox_deliveries SET lease_id = gen_random_uuid(), lock_until = now() + interval '1 hour'";
-    sqlx::query(take_over).execute(&outbox.db).await.unwrap();
+    run(&outbox.db, take_over).await;
     let batch = batch.await.unwrap();
     assert_eq!((batch.published, batch.taken_over), (0, EVENTS as usize));
     assert!(outbox.messages().await.len() < EVENTS as usize / 2);
@@ -145,11 +136,7 @@ async fn a_batch_that_outlives_its_lease_renews_it_and_loses_nothing() {
         tokio::time::sleep(Duration::from_millis(700)).await;
         nats.thaw().await.unwrap();
         // The broker must have run before it freezes again, or the freezes add up to a timeout.
-        outbox
-            .jetstream
-            .get_stream(&outbox.name.name)
-            .await
-            .unwrap();
+        outbox.broker_stream().await;
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let (batch, took) = batch.await.unwrap();
@@ -183,11 +170,7 @@ async fn a_stopped_relay_releases_unsent_events() {
     // The first 1,000 are an atomic batch, which the stream may store although its ack comes too
     // late.
     eventually(WAIT_TIMEOUT, "the relay has an ack", async || {
-        let mut stream = outbox
-            .jetstream
-            .get_stream(&outbox.name.name)
-            .await
-            .unwrap();
+        let mut stream = outbox.broker_stream().await;
         (stream.info().await.unwrap().state.messages > 1_000).ok_or(())
     })
     .await;
@@ -203,11 +186,7 @@ async fn a_stopped_relay_releases_unsent_events() {
     assert_eq!(outbox.count("lease_id IS NOT NULL").await, 0);
     // Another relay claims the released events at once, and sends nothing twice.
     drain(&outbox.relay_with(|config| config.batch = 10_000)).await;
-    let mut stream = outbox
-        .jetstream
-        .get_stream(&outbox.name.name)
-        .await
-        .unwrap();
+    let mut stream = outbox.broker_stream().await;
     assert_eq!(stream.info().await.unwrap().state.messages, 10_000);
 }
 

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use test_support::Nats;
+use test_support::sql::query_values;
 use test_support::things::{TestOutbox, WAIT_TIMEOUT};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -57,10 +58,7 @@ async fn after_a_large_claim_the_relay_lingers_despite_wakeups() {
         let claimed_at =
             "SELECT DISTINCT (extract(epoch FROM lock_until) * 1000)::bigint FROM outbox_deliveries
                           WHERE lock_until IS NOT NULL ORDER BY 1";
-        claims = sqlx::query_scalar(claimed_at)
-            .fetch_all(&outbox.db)
-            .await
-            .unwrap();
+        claims = query_values(&outbox.db, claimed_at).await;
     }
     assert!(claims[1] - claims[0] >= 25, "{claims:?}");
 

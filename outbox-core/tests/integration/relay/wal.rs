@@ -8,6 +8,7 @@ use outbox_core::internal::{WalError, WalEvent, WalFollower, WalReader};
 use serde_json::json;
 use sqlx::PgPool;
 use sqlx::postgres::{PgConnectOptions, PgSslMode};
+use test_support::sql::query_value;
 use test_support::things::{
     TestOutbox, TestRelay, WAIT_TIMEOUT, database, drain, replication, run,
 };
@@ -230,10 +231,7 @@ async fn an_existing_publication_is_used_or_refused_and_never_changed() {
 #[ignore = "long drill"]
 async fn a_misconfiguration_is_reported_with_its_remedy() {
     let outbox = TestOutbox::new().await;
-    let name: String = sqlx::query_scalar("SELECT current_database()::text")
-        .fetch_one(&outbox.db)
-        .await
-        .unwrap();
+    let name: String = query_value(&outbox.db, "SELECT current_database()::text").await;
     let role = format!("reader_{}", Uuid::now_v7().simple());
     run(
         &outbox.db,

@@ -9,6 +9,7 @@ use outbox_core::internal::{WalError, WalFollower, WalReader};
 use serde_json::json;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{ConnectOptions, Connection, PgConnection, PgPool};
+use test_support::sql::{query_value, run_with};
 use test_support::things::{
     TestOutbox, TestRelay, ThingHappened, WAIT_TIMEOUT, context, replication, run,
 };
@@ -47,16 +48,10 @@ impl Fixture {
     }
 
     async fn await_cdc_active(&self, expected: bool) {
-        eventually(
-            WAIT_TIMEOUT,
-            &format!("the WAL is read: {expected}"),
-            async || {
-                let is_active: bool = sqlx::query_scalar(CDC_IS_ACTIVE)
-                    .fetch_one(&self.outbox.db)
-                    .await
-                    .map_err(|e| e.to_string())?;
-                (is_active == expected).ok_or(is_active.to_string())
-            },
+        await_rows(
+            &self.outbox.db,
+            CDC_IS_ACTIVE,
+            &[if expected { "t" } else { "f" }],
         )
         .await;
     }
@@ -72,10 +67,7 @@ impl Fixture {
     async fn stop_and_assert_order(self) {
         self.stop.cancel();
         self.task.await.unwrap();
-        let late: i64 = sqlx::query_scalar(COUNT_OUT_OF_ORDER)
-            .fetch_one(&self.outbox.db)
-            .await
-            .unwrap();
+        let late: i64 = query_value(&self.outbox.db, COUNT_OUT_OF_ORDER).await;
         assert_eq!(late, 0, "events published out of order");
     }
 }
@@ -105,10 +97,7 @@ async fn open_transaction(db: &PgPool) -> PgConnection {
     let mut old = PgConnection::connect_with(db.connect_options().as_ref())
         .await
         .unwrap();
-    sqlx::raw_sql("BEGIN; SELECT pg_current_xact_id()")
-        .execute(&mut old)
-        .await
-        .unwrap();
+    run(&mut old, "BEGIN; SELECT pg_current_xact_id()").await;
     old
 }
 
@@ -120,7 +109,7 @@ async fn the_relay_polls_whenever_it_cannot_read_the_wal() {
         .unwrap();
     let taken = TestOutbox::at(&postgres, Nats::shared().await.unwrap()).await;
     let take = "SELECT pg_create_physical_replication_slot('taken')";
-    sqlx::query(take).execute(&taken.db).await.unwrap();
+    run(&taken.db, take).await;
 
     let fixture = Fixture::start(&postgres, Nats::shared().await.unwrap()).await;
     fixture.assert_publishes().await;
@@ -309,10 +298,7 @@ async fn an_event_waits_while_its_commit_waits_for_a_standby() {
     let db = fixture.outbox.db.clone();
     let commit = tokio::spawn(async move {
         let mut tx = db.begin().await.unwrap();
-        sqlx::query("SET LOCAL synchronous_commit = on")
-            .execute(&mut *tx)
-            .await
-            .unwrap();
+        run(&mut *tx, "SET LOCAL synchronous_commit = on").await;
 
         append(&mut tx, waiting, 1, &ThingHappened(json!({})), &context())
             .await
@@ -337,11 +323,7 @@ async fn an_event_waits_while_its_commit_waits_for_a_standby() {
     );
 
     // PostgreSQL then ends the wait, and the commit counts.
-    sqlx::query("SELECT pg_cancel_backend($1)")
-        .bind(pid)
-        .execute(&fixture.outbox.db)
-        .await
-        .unwrap();
+    run_with(&fixture.outbox.db, "SELECT pg_cancel_backend($1)", pid).await;
     commit.await.unwrap();
     fixture.outbox.await_all_published().await;
     fixture.stop_and_assert_order().await;
@@ -377,7 +359,7 @@ async fn an_open_bulk_transaction_delays_no_other_and_is_published_in_order() {
     let fixture = Fixture::start(&postgres, Nats::shared().await.unwrap()).await;
     fixture.await_cdc_active(true).await;
     let mut tx = fixture.outbox.db.begin().await.unwrap();
-    sqlx::query(BULK_INSERT).execute(&mut *tx).await.unwrap();
+    run(&mut *tx, BULK_INSERT).await;
     fixture.assert_publishes().await;
     tx.commit().await.unwrap();
     fixture.outbox.await_all_published().await;

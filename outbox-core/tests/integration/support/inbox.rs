@@ -6,10 +6,14 @@ use std::time::Duration;
 use futures::FutureExt;
 use outbox_core::config::{Backoff, ConsumerConfig};
 use outbox_core::consumer::Consumer;
-use outbox_core::{CallLimits, Handlers, Runtime, RuntimeConfig, StreamSpec, Subscription};
+use outbox_core::nats::WireMessage;
+use outbox_core::{
+    CallLimits, Handlers, Outcome, Runtime, RuntimeConfig, StreamSpec, Subscription,
+};
 use sqlx::PgPool;
+use test_support::sql::run;
 use test_support::things::{TestOutbox, WAIT_TIMEOUT, broker, database};
-use test_support::{Nats, Postgres, eventually};
+use test_support::{Nats, Postgres, await_eq, eventually};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -55,7 +59,7 @@ impl Inbox {
     async fn of(stream: StreamSpec, postgres: &Postgres) -> Self {
         let db = database(postgres).await;
         let table = "CREATE TABLE effects (id bigserial PRIMARY KEY, event_id uuid, aggregate_id uuid, sequence bigint)";
-        sqlx::query(table).execute(&db).await.unwrap();
+        run(&db, table).await;
         let subscription = Subscription::new(stream, "test-service");
         Self {
             db,
@@ -114,20 +118,17 @@ impl Inbox {
         Runtime::new(outbox, broker, config)
     }
 
+    pub fn set_dependency_down(&self, is_down: bool) {
+        let flag = &self.handler.is_dependency_down;
+        flag.store(is_down, Ordering::SeqCst);
+    }
+
     pub fn calls(&self) -> usize {
         self.handler.calls.load(Ordering::SeqCst)
     }
 
     pub async fn await_calls(&self, expected: usize) {
-        eventually(
-            WAIT_TIMEOUT,
-            &format!("{expected} calls have started"),
-            async || match self.calls() {
-                calls if calls == expected => Ok(()),
-                calls => Err(calls),
-            },
-        )
-        .await;
+        await_eq("the calls start", expected, async || self.calls()).await;
     }
 
     /// The sequences of an aggregate that took effect, in the order in which they did.
@@ -148,11 +149,8 @@ impl Inbox {
     }
 
     pub async fn await_effects_of(&self, aggregate: Uuid, expected: &[i64]) {
-        eventually(WAIT_TIMEOUT, "the events take effect", async || {
-            let effects = self.effects(aggregate).await;
-            (effects == expected).ok_or(effects)
-        })
-        .await;
+        let effects = async || self.effects(aggregate).await;
+        await_eq("the events take effect", expected, effects).await;
     }
 
     /// Reason and attempts of each dead letter, oldest first.
@@ -190,6 +188,11 @@ impl Running {
         self.stop.cancel();
         self.task.await.unwrap();
     }
+}
+
+/// Delivers messages that must each get an outcome.
+pub async fn deliver(consumer: &Consumer, messages: &[WireMessage]) -> Vec<Outcome> {
+    consumer.deliver(messages).await.unwrap()
 }
 
 /// Processes parked events until the aggregate has these effects.

@@ -9,7 +9,7 @@ mod transactions;
 use test_support::eventually;
 use test_support::things::{TestOutbox, WAIT_TIMEOUT};
 
-pub use self::inbox::{Inbox, Running, quick, retry_until_applied, retry_until_dead};
+pub use self::inbox::{Inbox, Running, deliver, quick, retry_until_applied, retry_until_dead};
 pub use self::lock_timeouts::lengthen_lock_timeouts;
 pub use self::messages::{message, message_with, with_header};
 pub use self::recorder::{Instruction, Recorder, SHORT_ACK_WAIT};

@@ -5,8 +5,6 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use e2e_tests::{Tally, tally};
-use outboxctl::ServiceStatus;
-use outboxctl::web::Ui;
 use test_support::http_client;
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
@@ -20,7 +18,6 @@ use crate::stack::Stack;
 const LOSS_TIMEOUT: Duration = Duration::from_secs(60);
 const INTERVAL: Duration = Duration::from_secs(1);
 const DATABASE_TIMEOUT: Duration = Duration::from_secs(5);
-const SERVER_TIMEOUT: Duration = Duration::from_millis(300);
 
 #[derive(Default)]
 pub struct Figures {
@@ -32,8 +29,8 @@ pub struct Figures {
 /// The messages that wait, of order-service and of payment-service.
 #[derive(Clone, Default)]
 pub struct Backlog {
-    pub in_outbox: [u64; 2],
-    pub in_stream: [u64; 2],
+    pub in_outbox: [i64; 2],
+    pub in_stream: [i64; 2],
 }
 
 /// What the faults have caused so far.
@@ -60,9 +57,9 @@ impl Figures {
     }
 }
 
-pub fn spawn_samplers(demo: &Arc<Demo>, ui: &Ui, stack: &Stack) {
+pub fn spawn_samplers(demo: &Arc<Demo>, stack: &Stack) {
     tokio::spawn(sample_tally(Arc::clone(demo)));
-    tokio::spawn(sample_messages(Arc::clone(demo), ui.clone()));
+    tokio::spawn(sample_messages(Arc::clone(demo)));
     for service in [&stack.orders, &stack.payments] {
         tokio::spawn(count_duplicates(
             Arc::clone(demo),
@@ -93,10 +90,10 @@ async fn sample_tally(demo: Arc<Demo>) {
     }
 }
 
-async fn sample_messages(demo: Arc<Demo>, ui: Ui) {
+async fn sample_messages(demo: Arc<Demo>) {
     loop {
         if !matches!(
-            timeout(DATABASE_TIMEOUT, read_messages(&demo, &ui)).await,
+            timeout(DATABASE_TIMEOUT, read_messages(&demo)).await,
             Ok(Ok(()))
         ) {
             // The page then names no backlog, and its tally says "unknown".
@@ -106,28 +103,30 @@ async fn sample_messages(demo: Arc<Demo>, ui: Ui) {
     }
 }
 
-async fn read_messages(demo: &Demo, ui: &Ui) -> anyhow::Result<()> {
+/// A message waits for its consumer from its publication until the inbox has passed it. The broker's
+/// count would not do, because it ends when a message is parked.
+async fn read_messages(demo: &Demo) -> sqlx::Result<()> {
+    let [orders, payments] = &demo.databases;
     let mut backlog = Backlog::default();
     let mut republished = 0;
-    // The pair comes first among the UI's services.
-    for (number, (db, service)) in demo.databases.iter().zip(ui.services()).enumerate() {
-        let status = ServiceStatus::load(service, ui.broker(), SERVER_TIMEOUT).await?;
-        backlog.in_outbox[number] = status.database.states.values().sum::<i64>().unsigned_abs();
-        let consumers = status
-            .broker
-            .stream
-            .iter()
-            .flat_map(|stream| &stream.consumers);
-        backlog.in_stream[number] = consumers
-            .map(|consumer| consumer.pending + consumer.ack_pending)
-            .sum();
-        republished += sqlx::query_scalar::<_, i64>(REPUBLISHED)
-            .fetch_one(db)
-            .await?;
+    for (number, (producer, consumer, source)) in [
+        (orders, payments, "/order-service"),
+        (payments, orders, "/payment-service"),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let (unpublished, published, again): (i64, i64, i64) =
+            sqlx::query_as(DELIVERIES).fetch_one(producer).await?;
+        let passed = sqlx::query_scalar(PASSED).bind(source);
+        let passed: i64 = passed.fetch_one(consumer).await?;
+        backlog.in_outbox[number] = unpublished;
+        backlog.in_stream[number] = published - passed;
+        republished += again;
     }
     let dead_letters = sqlx::query_scalar(DEAD_LETTERS)
         .bind(POISON_SOURCE)
-        .fetch_all(&demo.databases[1])
+        .fetch_all(payments)
         .await?;
     *lock(&demo.figures.backlog) = backlog;
     let mut effects = lock(&demo.figures.effects);
@@ -136,8 +135,12 @@ async fn read_messages(demo: &Demo, ui: &Ui) -> anyhow::Result<()> {
     Ok(())
 }
 
-const REPUBLISHED: &str =
-    "SELECT count(*) FROM outbox_deliveries WHERE republished > 0 AND published_at IS NOT NULL";
+const DELIVERIES: &str = "
+SELECT count(*) - count(published_at), count(published_at), count(published_at) FILTER (WHERE republished > 0)
+FROM outbox_deliveries";
+
+const PASSED: &str =
+    "SELECT coalesce(sum(last_sequence), 0)::bigint FROM inbox_sequences WHERE source = $1";
 
 const DEAD_LETTERS: &str =
     "SELECT dead_letter_id FROM dead_letters WHERE source = $1 ORDER BY dead_at";

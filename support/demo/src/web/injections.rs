@@ -2,8 +2,9 @@
 
 use anyhow::bail;
 use async_nats::HeaderMap;
-use outbox_core::admin::Selection;
-use outbox_core::{Broker, admin};
+use outbox_core::Broker;
+use outboxctl::admin;
+use outboxctl::admin::Selection;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 

@@ -79,7 +79,7 @@ pub async fn serve(stack: &Stack, faults: &Arc<Faults>) -> anyhow::Result<String
         .with_home("Try it")
         .allow_changes(true);
     tokio::spawn(sample_backlog(ui.clone()));
-    figures::spawn_samplers(&demo, &ui, stack);
+    figures::spawn_samplers(&demo, stack);
     let routes = ui.routes_with(home);
     let listener = TcpListener::bind(address("web UI", 8000, &mut vec![])).await?;
     let address = format!("http://{}", listener.local_addr()?);

@@ -147,6 +147,8 @@ impl Row {
         let published_at = event.and_then(|event| event.published_at);
         let mut stage = self.timed(name, meaning, published_at);
         if event.is_some_and(|event| event.was_lost) {
+            // The time of the first publication is gone, and the second comes after the later stations.
+            stage.figure = html! { b { "–" } };
             stage.details.push(notice(match published_at {
                 Some(_) => "published again, after the broker had lost it",
                 None => "the broker has lost it",
@@ -191,7 +193,7 @@ fn worded(name: &str, word: &str, meaning: &str, state: StageState) -> Stage {
     }
 }
 
-fn with_backlog(mut stage: Stage, count: u64) -> Stage {
+fn with_backlog(mut stage: Stage, count: i64) -> Stage {
     if count > 0 {
         stage.details.push(notice(&format!("{count} waiting")));
     }

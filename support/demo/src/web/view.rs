@@ -41,6 +41,7 @@ pub async fn render(demo: Arc<Demo>) -> anyhow::Result<Html> {
             }
         }
         (buttons(newest.as_ref()))
+        (faults_on(&demo.faults.switches()))
         (verdict(demo.figures.tally().as_ref()))
         section.path { (path) }
         (switches(&demo.faults.switches(), &demo.figures.effects()))
@@ -59,6 +60,12 @@ fn buttons(newest: Option<&Newest>) -> Html {
             button name="order" value="cancel" disabled[!can_cancel] { "Cancel the newest" }
         }
     }
+}
+
+/// The switches are further down, where you cannot see them while you place an order.
+fn faults_on(switches: &Switches) -> Html {
+    let names = Vec::from_iter(switches.on.iter().map(|fault| fault.describe().0));
+    html! { p.progress.waits { @if !names.is_empty() { "Switched on: " (names.join(", ")) } } }
 }
 
 fn verdict(tally: Option<&Tally>) -> Html {

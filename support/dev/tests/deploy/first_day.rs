@@ -1,13 +1,11 @@
 //! A common mistake of a first set-up names its cause and its cure.
 
-use anyhow::ensure;
 use sqlx::PgPool;
+use test_support::processes::await_log_line;
 use test_support::rows::run;
-use test_support::{Nats, Service, TEMPLATE, free_port, new_database, program, wait_until};
+use test_support::{Nats, Service, TEMPLATE, free_port, new_database, program};
 use tokio::process::Command;
 use uuid::Uuid;
-
-use super::WAIT_TIMEOUT;
 
 #[tokio::test]
 async fn a_wrong_database_url_names_its_cure_and_never_the_password() -> anyhow::Result<()> {
@@ -77,11 +75,7 @@ async fn a_service_that_cannot_begin_its_work_logs_the_cure() -> anyhow::Result<
             (setting, value),
         ];
         let service = Service::start(TEMPLATE, &settings).await?;
-        wait_until(WAIT_TIMEOUT, cure, async || {
-            ensure!(service.log().contains(cure), service.log_tail());
-            Ok(())
-        })
-        .await?;
+        await_log_line(&service, &[cure]).await;
     }
     Ok(())
 }

@@ -3,10 +3,11 @@
 use anyhow::{Result, ensure};
 use async_nats::jetstream::stream;
 use sqlx::PgPool;
+use test_support::processes::{await_admin, await_metric};
 use test_support::things::run;
 use test_support::{
-    Nats, Postgres, Service, TEMPLATE, await_rows, eventually, free_port, http_client,
-    isolated_command, new_database, node_with, private_folder, program,
+    Nats, Postgres, Service, TEMPLATE, await_rows, eventually, free_port, isolated_command,
+    new_database, node_with, private_folder, program,
 };
 use tokio::process::Command;
 use uuid::Uuid;
@@ -26,20 +27,6 @@ async fn migrate(url: &str, stream: &str) -> Result<()> {
             .args(["migrate", "--stream", stream]),
     )
     .await
-}
-
-async fn await_text(relay: &Service, path: &str, text: &str) {
-    eventually(WAIT_TIMEOUT, text, async || {
-        let body = http_client()
-            .get(relay.admin_url(path))
-            .send()
-            .await?
-            .text()
-            .await?;
-        ensure!(body.contains(text), body);
-        Ok(())
-    })
-    .await;
 }
 
 #[tokio::test]
@@ -79,7 +66,7 @@ async fn sql_alone_publishes_from_any_schema_after_a_password_rotation() -> Resu
             ],
         )
         .await?;
-        await_text(&relay, "/metrics", "\noutbox_wal_active 1").await;
+        await_metric(&relay, "outbox_wal_active 1").await;
 
         run(&db, &format!("ALTER USER {name} PASSWORD 'new'")).await;
         run(
@@ -89,9 +76,9 @@ async fn sql_alone_publishes_from_any_schema_after_a_password_rotation() -> Resu
             ),
         )
         .await;
-        await_text(&relay, "/metrics", "\noutbox_wal_active 0").await;
+        await_metric(&relay, "outbox_wal_active 0").await;
         store("new")?;
-        await_text(&relay, "/metrics", "\noutbox_wal_active 1").await;
+        await_metric(&relay, "outbox_wal_active 1").await;
 
         run(
             &db,
@@ -135,11 +122,9 @@ async fn consumer_start_skips_earlier_events_and_must_stay_set() -> Result<()> {
     service.kill().await?;
 
     let service = Service::start(TEMPLATE, &settings[..2]).await?;
-    await_text(
-        &service,
-        "/health/status",
-        "created with another start position",
-    )
+    await_admin(&service, "/health/status", |page| {
+        page.body.contains("created with another start position")
+    })
     .await;
     await_rows(&db, "SELECT id FROM parcels", &[&later.to_string()]).await;
     Ok(())
@@ -283,18 +268,13 @@ async fn every_nats_login_publishes_or_names_its_error() -> Result<()> {
         settings.extend(extra.iter().filter_map(|setting| setting.split_once('=')));
         let relay = Service::start("outbox-relay", &settings).await?;
         if let Some(error) = error {
-            await_text(&relay, "/health/status", error).await;
+            await_admin(&relay, "/health/status", |page| page.body.contains(error)).await;
             if !extra[0].ends_with("rotated") {
                 continue;
             }
             std::fs::write(folder.join("rotated"), "secret")?;
         }
-        await_text(
-            &relay,
-            "/metrics",
-            r#"outbox_published_total{event_type="Filled"} 1"#,
-        )
-        .await;
+        await_metric(&relay, r#"outbox_published_total{event_type="Filled"} 1"#).await;
         succeeds(
             Command::from(isolated_command(program("outboxctl").await?))
                 .envs(settings)

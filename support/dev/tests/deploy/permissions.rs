@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use async_nats::ConnectOptions;
 use serde_json::json;
 use test_support::{
-    Nats, Service, TEMPLATE, eventually, new_database, service_folder, wait_until, workspace,
+    Nats, Service, TEMPLATE, await_eq, eventually, new_database, service_folder, workspace,
 };
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -190,18 +190,8 @@ async fn a_reload_disconnects_a_user_that_was_removed() -> Result<()> {
         "no_auth_user: fixture\nauthorization { users: [{user: fixture, password: fixture}] }";
     broker.nats.reload_with(without_user).await?;
 
-    wait_until(
-        WAIT_TIMEOUT,
-        "the thief's connection has ended",
-        async || {
-            ensure!(
-                exchange(&mut thief, "").await.is_err(),
-                "the broker still responds"
-            );
-            Ok(())
-        },
-    )
-    .await?;
+    let has_ended = async || exchange(&mut thief, "").await.is_err();
+    await_eq("the thief's connection has ended", true, has_ended).await;
     assert!(broker.send(&ORDER_USER, "").await.is_err());
     Ok(())
 }

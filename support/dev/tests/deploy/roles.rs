@@ -2,9 +2,10 @@
 
 use anyhow::ensure;
 use sqlx::{AssertSqlSafe, Connection, PgConnection, PgPool};
+use test_support::processes::{await_admin, await_reason};
 use test_support::{
-    Nats, Postgres, Service, TEMPLATE, await_rows, http_client, isolated_command, program,
-    run_grants, wait_until, workspace,
+    Nats, Postgres, Service, TEMPLATE, await_eq, await_rows, http_client, isolated_command,
+    program, run_grants, workspace,
 };
 use tokio::process::Command;
 use uuid::Uuid;
@@ -165,16 +166,7 @@ async fn each_task_has_a_role_that_can_do_its_work_and_nothing_else() -> anyhow:
     )
     .await?;
     // The relay is first, and must leave the stream to the service, which has the stream's settings.
-    wait_until(WAIT_TIMEOUT, "the relay waits for the stream", async || {
-        let status = http_client()
-            .get(relay.admin_url("/health/status"))
-            .send()
-            .await?;
-        let status = status.text().await?;
-        ensure!(status.contains("stream PARCELS does not exist"), status);
-        Ok(())
-    })
-    .await?;
+    await_reason(&relay, "stream PARCELS does not exist").await;
     let service = Service::start(TEMPLATE, &settings).await?;
     let [parcel, sample] = [Uuid::now_v7(), Uuid::now_v7()];
     publish_sample_taken(&nats, Uuid::now_v7(), sample).await?;
@@ -220,19 +212,12 @@ async fn each_task_has_a_role_that_can_do_its_work_and_nothing_else() -> anyhow:
     let mut report = PgConnection::connect(&database.url("operate")).await?;
     let snapshot = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM parcels";
     execute(&mut report, snapshot.to_owned()).await?;
-    wait_until(WAIT_TIMEOUT, "the gauge shows the snapshot", async || {
-        let metrics = http_client()
-            .get(service.admin_url("/metrics"))
-            .send()
-            .await?;
-        let metrics = metrics.text().await?;
-        let age = metrics
-            .lines()
-            .find_map(|line| line.strip_prefix("outbox_snapshot_age_seconds "));
-        ensure!(age.unwrap_or("0").parse::<f64>()? > 5.0, "{age:?}");
-        Ok(())
+    await_admin(&service, "/metrics", |page| {
+        let mut lines = page.body.lines();
+        let age = lines.find_map(|line| line.strip_prefix("outbox_snapshot_age_seconds "));
+        age.is_some_and(|age| age.parse::<f64>().unwrap() > 5.0)
     })
-    .await?;
+    .await;
     report.close().await?;
 
     // A later migration adds a table, and the service uses it before the next grant.
@@ -320,14 +305,8 @@ async fn a_rotation_locks_out_a_thief_who_is_connected() -> anyhow::Result<()> {
 
     for (login, mut thief) in std::iter::zip(["run", "run_2"], thieves) {
         follow("GRANT shipping_run TO", login).await?;
-        wait_until(WAIT_TIMEOUT, "the thief's session has ended", async || {
-            ensure!(
-                execute(&mut thief, write()).await.is_err(),
-                "{login} still writes"
-            );
-            Ok(())
-        })
-        .await?;
+        let has_ended = async || execute(&mut thief, write()).await.is_err();
+        await_eq(&format!("{login} writes no more"), true, has_ended).await;
         assert!(database.connect(login).await.is_err(), "{login} can log in");
     }
     follow("DROP OWNED BY shipping_run_2", "run").await

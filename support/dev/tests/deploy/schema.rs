@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Context;
 use sqlx::migrate::Migrator;
 use sqlx::{AssertSqlSafe, PgPool};
+use test_support::sql::run;
 use test_support::{new_database, workspace};
 
 #[tokio::test]
@@ -28,9 +29,7 @@ async fn each_schema_file_defines_the_same_as_its_migrations() -> anyhow::Result
         }
         // A service's migrations run after the library's, and may use its tables and functions.
         if folder == "outbox-core/migrations" {
-            sqlx::raw_sql(AssertSqlSafe(migrations))
-                .execute(&db)
-                .await?;
+            run(&db, &migrations).await;
         }
     }
     assert!(problems.is_empty(), "\n{}", problems.join("\n"));

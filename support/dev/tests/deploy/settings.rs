@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use test_support::{TEMPLATE, program, workspace};
+use test_support::{TEMPLATE, assert_contains, program, workspace};
 use tokio::process::Command;
 
 #[tokio::test]
@@ -25,7 +25,7 @@ async fn the_reference_lists_every_setting() -> anyhow::Result<()> {
         let mut command = Command::new(program(name).await?);
         let help = command
             .args(arguments)
-            .arg("-h")
+            .arg("--help")
             .env_clear()
             .env("DATABASE_URL", "hunter2")
             .output()
@@ -47,23 +47,41 @@ async fn the_reference_lists_every_setting() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Parses `flag <VALUE> Text [env: FLAG=] [default: 1]`.
+#[tokio::test]
+async fn the_short_help_has_about_a_dozen_settings() -> anyhow::Result<()> {
+    for name in ["order-service", "payment-service", "outbox-relay"] {
+        let help = Command::new(program(name).await?)
+            .arg("-h")
+            .output()
+            .await?;
+        let help = String::from_utf8(help.stdout)?;
+        assert!(help.matches("[env: ").count() <= 12, "{help}");
+        assert_contains(&help, &["DATABASE_URL", "'--help'"]);
+    }
+    Ok(())
+}
+
+/// Parses the lines `flag <VALUE>`, the text, a list of values if any, and `[env: FLAG=]`.
 fn list_item(help: &str) -> Option<(&str, String)> {
-    let (flag, rest) = help.split_once(char::is_whitespace)?;
-    let (text, rest) = rest.split_once(" [env: ")?;
-    let (variable, details) = rest.lines().next()?.split_once(']')?;
-    let variable = variable.trim_end_matches('=');
+    let (usage, rest) = help.split_once('\n')?;
+    let flag = usage.split(' ').next()?;
+    let text = rest.lines().next()?.trim().trim_end_matches('.');
+    let (variable, _) = rest.split_once("[env: ")?.1.split_once('=')?;
+    let lines = || rest.lines().map(str::trim);
+    let default = lines().filter(|line| line.starts_with("[default: "));
+    let mut details = String::from_iter(default.map(|line| format!(" {line}")));
+    let values = lines().filter_map(|line| Some(line.strip_prefix("- ")?.split_once(':')?.0));
+    if let values @ [_, ..] = &Vec::from_iter(values)[..] {
+        details += &format!(" [{}]", values.join(", "));
+    }
     // The payments' audit says in its help that its flag is shorter.
     let long = if flag == "since" { "audit-since" } else { flag };
     assert_eq!(variable, long.replace('-', "_").to_uppercase());
     // Each program has its own ports.
-    let details = if flag.ends_with("-addr") { "" } else { details };
-    Some((
-        flag,
-        format!(
-            "- `{variable}`: {}{}\n",
-            text.rsplit('>').next()?.trim(),
-            details.replace("possible values: ", "")
-        ),
-    ))
+    let details = if flag.ends_with("-addr") {
+        ""
+    } else {
+        &details
+    };
+    Some((flag, format!("- `{variable}`: {text}{details}\n")))
 }

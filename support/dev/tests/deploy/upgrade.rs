@@ -2,6 +2,7 @@
 
 use sqlx::migrate::{Migration, MigrationType, Migrator};
 use sqlx::{PgPool, SqlSafeStr};
+use test_support::sql::query_values;
 use test_support::{Nats, Service, TEMPLATE, await_rows, eventually, new_database, workspace};
 use uuid::Uuid;
 
@@ -104,9 +105,7 @@ async fn an_upgrade_publishes_what_was_in_flight_and_repeats_no_effect() -> anyh
     .await;
     let mut stream = nats.jetstream().await?.get_stream("PARCELS").await?;
     assert_eq!(stream.info().await?.state.messages, 4);
-    let parcels: Vec<Uuid> = sqlx::query_scalar("SELECT id FROM parcels")
-        .fetch_all(&db)
-        .await?;
+    let parcels: Vec<Uuid> = query_values(&db, "SELECT id FROM parcels").await;
     assert_eq!(parcels, [new_sample]);
     Ok(())
 }

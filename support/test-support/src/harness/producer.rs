@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use outbox_core::admin::Operator;
 use outbox_core::{
     Broker, DomainEvent, EventContext, Outbox, Runtime, RuntimeConfig, SetupError, StreamSpec,
 };
+use outboxctl::admin::Operator;
 use serde::Serialize;
 use sqlx::PgPool;
 use tokio_util::sync::CancellationToken;

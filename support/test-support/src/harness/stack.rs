@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use futures::future::join_all;
-use outbox_core::admin::{self, Operator};
 use outbox_core::config::RetentionConfig;
 use outbox_core::testing::make_timeout_due;
 use outbox_core::{Broker, DomainEvent, Subscription};
 use outboxctl::ServiceStatus;
+use outboxctl::admin::{self, Operator};
 use reqwest::{RequestBuilder, StatusCode};
 use serde::Serialize;
 use serde_json::Value;

@@ -12,12 +12,13 @@ use futures::{StreamExt, stream};
 use serde_json::json;
 use test_support::collector::Collector;
 use test_support::outboxctl::kinds;
+use test_support::processes::{await_log_line, await_metric, await_readiness};
 use test_support::rows::run;
 use test_support::{Postgres, await_count, await_rows, eventually, http_client};
 use uuid::Uuid;
 
 use super::VISA;
-use crate::payments::gateway_move::{IS_OTHER_ACCOUNT, await_readiness, start};
+use crate::payments::gateway_move::{IS_OTHER_ACCOUNT, start};
 use crate::payments::money::audit_with;
 use crate::payments::webhooks::await_look_ups;
 use crate::support::WAIT_TIMEOUT;
@@ -167,11 +168,7 @@ async fn a_thin_event_is_refused_with_a_warning_that_asks_for_snapshot_events() 
 
     assert_eq!(stripe.notify_thinly(service).await.unwrap(), 400);
 
-    eventually(WAIT_TIMEOUT, "the warning is logged", async || {
-        let log = service.log();
-        log.contains("sends snapshot events").ok_or(log)
-    })
-    .await;
+    await_log_line(service, &["sends snapshot events"]).await;
 }
 
 /// If each signature cost a hash of the body, these requests would take many minutes.
@@ -236,14 +233,7 @@ async fn a_refund_that_the_bank_returns_is_critical_and_is_not_repeated() {
         ctl.await_problem(&format!("for order {order} is not refunded: {reason}"))
             .await;
     }
-    eventually(WAIT_TIMEOUT, "the alert's gauge counts both", async || {
-        let metrics = http_client().get(pair.payments[0].admin_url("/metrics"));
-        let metrics = metrics.send().await.unwrap().text().await.unwrap();
-        metrics
-            .contains("gateway_unrefunded_charges 2")
-            .ok_or("not yet")
-    })
-    .await;
+    await_metric(&pair.payments[0], "gateway_unrefunded_charges 2").await;
 
     // The operator refunds one payment in the dashboard, and takes the other one over.
     stripe.change(orders[0], StripeIntent::refund_in_dashboard);
@@ -492,7 +482,7 @@ async fn the_audit_retries_reads_only_its_window_and_says_when_it_could_not_comp
 
     is_down.store(true, Ordering::SeqCst);
     let failed = audit("2d").await;
-    assert!(failed.code == 3 && failed.err.contains("429"), "{failed:?}");
+    failed.assert_err(3, "429");
 }
 
 #[tokio::test]

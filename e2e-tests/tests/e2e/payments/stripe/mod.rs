@@ -16,7 +16,8 @@ use payment_gateway::stripe::Stripe;
 use payment_gateway::{Charge, ChargeQuery, ChargeStatus, Gateway, GatewayConfig, GatewayError};
 use serde_json::{Value, json};
 use test_support::processes::{UNREACHABLE_DATABASE, startup_error};
-use test_support::{Postgres, eventually, http_client};
+use test_support::sql::query_value;
+use test_support::{Postgres, await_eq, http_client};
 use tokio::net::TcpListener;
 use uuid::Uuid;
 
@@ -277,17 +278,9 @@ async fn a_webhook_brings_the_look_up_forward() {
         .unwrap();
     let order = place(&pair, &account.payment_method(AUTHENTICATION_CARD).await).await;
     await_payment(&pair, order, "pending").await;
-    eventually(WAIT_TIMEOUT, "the next look-up is a day away", async || {
-        let postpone =
-            "UPDATE inbox_timeouts SET due_at = now() + interval '1 day' WHERE payload IS NOT NULL";
-        let postponed = sqlx::query(postpone)
-            .execute(&pair.payments_db)
-            .await
-            .unwrap()
-            .rows_affected();
-        (postponed == 1).ok_or(postponed)
-    })
-    .await;
+    let postpone = "WITH postponed AS (UPDATE inbox_timeouts SET due_at = now() + interval '1 day' WHERE payload IS NOT NULL RETURNING 1) SELECT count(*) FROM postponed";
+    let postponed = async || query_value::<i64>(&pair.payments_db, postpone).await;
+    await_eq("the next look-up is a day away", 1, postponed).await;
 
     // The customer passes 3-D Secure.
     let intent = account.intent_of(order).await;
@@ -330,7 +323,8 @@ async fn scripted(script: impl Fn(&Uri) -> (u16, Value) + Clone + Send + Sync + 
     let url = format!("stripe+http://{}", listener.local_addr().unwrap());
     let router = Router::new().fallback(async move |uri: Uri| {
         let (status, body) = script(&uri);
-        (StatusCode::from_u16(status).unwrap(), Json(body))
+        let id = [("Request-Id", "req_1")];
+        (StatusCode::from_u16(status).unwrap(), id, Json(body))
     });
     tokio::spawn(axum::serve(listener, router).into_future());
     connect(&url, "sk_test_scripted")
@@ -383,6 +377,21 @@ async fn only_the_customers_input_declines_an_order() {
     ] {
         let error = create(status, error).await;
         assert_matches!(&error, GatewayError::InDoubt { reason, .. } if !reason.contains("sk_"));
+    }
+}
+
+#[tokio::test]
+async fn an_error_has_the_id_of_its_request() {
+    for (status, body) in [
+        (400, json!({"error": {"code": "testmode_charges_only"}})),
+        (429, json!({"error": {"code": "rate_limit"}})),
+        (502, json!("a proxy's page")),
+        (200, json!("no intent")),
+    ] {
+        let stripe = scripted(move |_| (status, body.clone())).await;
+        let query = ChargeQuery::recorded(Uuid::nil(), Some("pi_1"));
+        let error = stripe.look_up(&query).await.unwrap_err().to_string();
+        assert!(error.ends_with("(Request-Id req_1)"), "{error}");
     }
 }
 
