@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::{WAIT_TIMEOUT, publish_sample_taken};
 
 /// The first bytes of the checksums of outbox-core's released migrations, which must never change.
-const RELEASED: [&str; 24] = [
+const RELEASED: [&str; 25] = [
     "6c7ac72d", "a9cbd680", "a88a2971", "73598821", "3705db01", // 0.1.0
     "500d35f3", "e8cc934f", "a5fa3eca", "353d704d", "d75aca18", // 0.2.0
     "01bfe9a8", "02e31786", // 0.3.0
@@ -18,16 +18,17 @@ const RELEASED: [&str; 24] = [
     "5b06299d", "9b401a75", "c1d52390", "4bd3c049", // 0.6.0
     "e6c0768e", "eb453f00", // 0.7.0
     "cfd1d279", // 0.8.0
+    "53adb704", // 0.9.0
 ];
 
 /// The same for the two services.
-const RELEASED_ORDERS: [&str; 9] = [
+const RELEASED_ORDERS: [&str; 10] = [
     "f947222b", "20bf7114", "4d7485ca", "25265e0c", "c1add802", "a94dc828", "b63a1eb7", "a8c1cb0e",
-    "343c541c",
+    "343c541c", "fe8e57f1",
 ];
-const RELEASED_PAYMENTS: [&str; 15] = [
+const RELEASED_PAYMENTS: [&str; 16] = [
     "86b5eec4", "c6389610", "46878752", "2978736c", "eb3f40f6", "c1e3d617", "ce48abaa", "23ee3fbc",
-    "bcce434c", "5e2107f2", "737454b6", "ab76f13e", "eeffc873", "eab69b57", "d4e549bd",
+    "bcce434c", "5e2107f2", "737454b6", "ab76f13e", "eeffc873", "eab69b57", "d4e549bd", "323c983d",
 ];
 
 /// How many migrations the first release had. Every later migration may only add to the schema.
