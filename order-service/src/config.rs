@@ -20,7 +20,7 @@ pub struct Config {
     pub idempotency_retention: Duration,
     /// Whether orders that are placed at the same time share a transaction, which raises the
     /// throughput.
-    #[arg(long, env, default_value = "on")]
+    #[arg(help_heading = "Database", long, env, default_value = "on")]
     pub group_commit: Switch,
     #[command(subcommand)]
     pub command: Option<Command>,

@@ -81,7 +81,7 @@ pub async fn warnings(
     let pauses = admin::pauses(operator).await?;
     let lines = pauses.iter().filter(|_| !events.is_empty()).map(|pause| {
         let pause = describe_pause(pause);
-        format!("A retry that calls the same system must wait: {pause}.")
+        format!("A retry that calls the same system must wait, unless the service has restarted since: {pause}.")
     });
     Ok(lines.collect())
 }

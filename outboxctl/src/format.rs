@@ -105,7 +105,7 @@ pub fn duration(seconds: f64) -> String {
         0 => Duration::from_millis(duration.as_millis() as u64),
         seconds => Duration::from_secs(seconds),
     };
-    crate::admin::format_duration(rounded)
+    outbox_core::internal::shared::format_duration(rounded)
 }
 
 /// The time from one step to another: `4.2 ms`, `12.3 s`, and from a minute on as a [`duration`].

@@ -195,10 +195,9 @@ fn inbox_problems(status: &Status) -> Vec<Problem> {
         Problem::new(format!("{text}: {command}"), Some(link))
     };
     let parked = status.parked.iter().filter_map(|parked| {
-        let mut pauses = status.pauses.iter();
-        let is_unpaused = pauses.all(|pause| pause.consumer != parked.consumer);
+        // Subscriptions can share their call limits, so one pause may hold the events of any of them.
         Some(stored(
-            describe_parked(parked, is_unpaused)?,
+            describe_parked(parked, status.pauses.is_empty())?,
             InboxTable::Parked,
             &parked.consumer,
         ))

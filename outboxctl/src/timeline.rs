@@ -404,6 +404,9 @@ fn inbox_wait(
         detail = format!("{detail}; {}", describe_pause(pause));
         // RFC 3339 in one time zone sorts as text.
         *at = pause.until.clone().max(at.clone());
+    } else if let (Some(_), Some(pause)) = (&next_attempt_at, pauses.first()) {
+        let pause = describe_pause(pause);
+        detail = format!("{detail}; it must wait if it calls the same system: {pause}");
     }
     Some(Wait {
         service: service.to_owned(),

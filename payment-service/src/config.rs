@@ -33,29 +33,29 @@ pub struct Config {
     #[arg(help_heading = "Gateway", long, env, hide_env_values = true)]
     pub gateway_webhook_secret: Option<String>,
     /// Timeout of each HTTP request to the gateway.
-    #[arg(help_heading = "Gateway", long, env, default_value = "5s", value_parser = duration)]
     #[arg(hide_short_help = true)]
+    #[arg(help_heading = "Gateway", long, env, default_value = "5s", value_parser = duration)]
     pub gateway_timeout: Duration,
     /// How long the gateway may keep working on a request after the service has stopped waiting. If
     /// the gateway rejects a repeated charge during this time, the service does not decline the
     /// order yet, because the first request may still succeed.
-    #[arg(help_heading = "Gateway", long, env, default_value = "1m", value_parser = duration)]
     #[arg(hide_short_help = true)]
+    #[arg(help_heading = "Gateway", long, env, default_value = "1m", value_parser = duration)]
     pub gateway_processing_time: Duration,
     /// How long an order may stay unpaid after it was placed. After this deadline, the service
     /// starts no new charge, cancels a pending charge, and declines the order.
-    #[arg(help_heading = "Gateway", long, env, default_value = "24h", value_parser = duration)]
     #[arg(hide_short_help = true)]
+    #[arg(help_heading = "Gateway", long, env, default_value = "24h", value_parser = duration)]
     pub payment_deadline: Duration,
     /// Maximum number of charges, look-ups and refunds that one instance has in flight at once.
     /// CONSUMER_PREFETCH also limits that number. The sandbox has no limit.
-    #[arg(help_heading = "Gateway", long, env, default_value = "32")]
     #[arg(hide_short_help = true)]
+    #[arg(help_heading = "Gateway", long, env, default_value = "32")]
     pub gateway_concurrency: std::num::NonZeroUsize,
     /// Maximum number of attempts that one instance starts per second. One attempt can make several
     /// requests to the gateway [default: unlimited].
-    #[arg(help_heading = "Gateway", long, env)]
     #[arg(hide_short_help = true)]
+    #[arg(help_heading = "Gateway", long, env)]
     pub gateway_rate: Option<std::num::NonZeroU32>,
     #[command(subcommand)]
     pub command: Option<Command>,

@@ -83,7 +83,7 @@ async fn concurrent_retention_deletes_each_row_once_under_load() {
     drain(&outbox.relay()).await;
     assert_eq!(outbox.count("true").await, 400);
     assert_eq!(
-        count(&mut db, "SELECT count(*) FROM outbox_events").await,
+        query_value::<i64>(&mut db, "SELECT count(*) FROM outbox_events").await,
         400,
         "an event goes with its delivery"
     );
@@ -98,7 +98,7 @@ async fn concurrent_retention_deletes_each_row_once_under_load() {
         EXPIRED_EVENTS
     );
     assert_eq!(
-        count(&mut db, "SELECT count(*) FROM processed_events").await,
+        query_value::<i64>(&mut db, "SELECT count(*) FROM processed_events").await,
         0
     );
 }

@@ -48,7 +48,7 @@ pub use inbox::{
 };
 pub use incidents::{Incident, IncidentReport, LostChanges, incidents, resolve_incidents};
 pub use list::{EventRow, Filter, State, list};
-pub use names::{ensure_aggregate, full_name, is_known, stored_spelling};
+pub use names::{ensure_aggregate, ensure_own_aggregate, full_name, is_known, stored_spelling};
 pub use operator::{DryRun, Operator, TimeBound};
 pub use pauses::{Pause, pauses};
 pub use published::{not_in_outbox, not_published, published};

@@ -180,6 +180,23 @@ pub async fn ensure_aggregate(
     }
 }
 
+/// Does the same for a repair of the outbox, which has nothing to do for an aggregate that the
+/// service only consumes. In order-service, for example, the id of `OrderCreated` also names a payment.
+pub async fn ensure_own_aggregate(
+    operator: &Operator,
+    name: Option<&str>,
+) -> Result<(), OperatorError> {
+    ensure_aggregate(operator, name).await?;
+    let Some(name) = name else { return Ok(()) };
+    let query = sqlx::query_scalar(IS_ONLY_CONSUMED).bind(None::<Uuid>);
+    if query.bind(keys(name)).fetch_one(&operator.db).await? {
+        return Err(OperatorError::Refused(format!(
+            "this outbox has no event of {name}, so nothing was changed. Use the database of its producer"
+        )));
+    }
+    Ok(())
+}
+
 /// Returns true if any of these databases has a trace of the event or the aggregate `name`.
 pub async fn is_known(operators: &[&Operator], name: &str) -> Result<bool, OperatorError> {
     let id = Uuid::try_parse(name).ok();
@@ -232,6 +249,14 @@ const IS_KNOWN: &str = concat!(
     is_inbox_aggregate!("$2[1:1]", "$2"),
     ")    + (SELECT count(*) FROM inbox_timeouts WHERE event_id = ANY ($1) OR NOT is_started AND ",
     is_timeout_aggregate!("$2[1:1]", "$2"),
+    ") > 0"
+);
+
+const IS_ONLY_CONSUMED: &str = concat!(
+    "SELECT (SELECT count(*) FROM outbox_events event WHERE ",
+    is_outbox_aggregate!("event"),
+    ") = 0 AND (SELECT count(*) FROM inbox_sequences WHERE consumer <> 'timeouts' AND ",
+    is_inbox_aggregate!("$2[1:1]", "$2", "aggregate_type"),
     ") > 0"
 );
 

@@ -45,16 +45,17 @@ impl EraseArgs {
         )
         .await?;
         let mut output = Output::change("erase", self.confirm.dry_run(), &erased);
-        output.summary("erase", "erased", format!("these copies of {name}:"));
-        output.fields(&erased);
-        if erased.outbox_events + erased.messages == 0 {
-            if admin::is_known(&databases, &name).await? {
+        let is_gone = erased.outbox_events + erased.messages == 0;
+        if is_gone && !admin::is_known(&databases, &name).await? {
+            output.problem(format!(
+                "no database knows {name}, so check its type and its key: outboxctl show {}",
+                shell_word(&aggregate.key)
+            ));
+        } else {
+            output.summary("erase", "erased", format!("these copies of {name}:"));
+            output.fields(&erased);
+            if is_gone {
                 output.line("Neither the outbox nor the stream has an event of it any more.");
-            } else {
-                output.problem(format!(
-                    "no database knows {name}, so check its type and its key: outboxctl show {}",
-                    shell_word(&aggregate.key)
-                ));
             }
         }
         for name in erased.unchecked {

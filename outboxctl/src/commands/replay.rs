@@ -29,7 +29,7 @@ pub struct ReplayArgs {
 impl ReplayArgs {
     pub async fn run(self, operator: &Operator, broker: &Broker) -> Result<Output, OperatorError> {
         let selection = self.selector.resolve(operator).await?;
-        admin::ensure_aggregate(operator, selection.aggregate.as_deref()).await?;
+        admin::ensure_own_aggregate(operator, selection.aggregate.as_deref()).await?;
         let refused = admin::not_published(operator, &selection).await?;
         let unknown = admin::not_in_outbox(operator, &selection).await?;
         let mut output;

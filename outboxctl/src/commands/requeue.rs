@@ -24,7 +24,7 @@ pub struct RequeueArgs {
 impl RequeueArgs {
     pub async fn run(self, operator: &Operator) -> Result<Output, OperatorError> {
         let selection = self.selector.resolve(operator).await?;
-        admin::ensure_aggregate(operator, selection.aggregate.as_deref()).await?;
+        admin::ensure_own_aggregate(operator, selection.aggregate.as_deref()).await?;
         let dry_run = self.confirm.dry_run();
         let result = admin::requeue(operator, &selection, self.error.as_deref(), dry_run).await?;
         let mut output = Output::change("requeue", dry_run, &result);

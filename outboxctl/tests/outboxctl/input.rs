@@ -153,7 +153,16 @@ async fn a_repair_of_a_mistyped_aggregate_fails_and_records_nothing() {
             assert_eq!(output.code, code, "{repair} {name}: {output:?}");
         }
     }
-    assert_eq!(ctl.run(&["erase", "thing", "typo", "--yes"]).await.code, 1);
+    let erase = ctl.run(&["erase", "thing", "typo", "--yes"]).await;
+    assert!(
+        erase.code == 1 && !erase.out.contains("erased"),
+        "{erase:?}"
+    );
+    let consumed = "INSERT INTO inbox_sequences (consumer, source, aggregate_type, aggregate_id, last_sequence)
+                    VALUES ('ledger', '/others', 'other', '7', 1)";
+    run(&ctl.db, consumed).await;
+    let replay = ctl.run(&["replay", "--aggregate", "7", "--yes"]).await;
+    replay.assert_err(1, "the database of its producer");
     assert_eq!(ctl.actions().await.len(), 1);
 }
 

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use async_nats::jetstream::{self, consumer, stream};
 use futures::future::join_all;
-use test_support::processes::{await_log_line, await_reason};
+use test_support::processes::{await_admin, await_log_line, await_reason};
 use test_support::requests::try_send;
 use test_support::things::WAIT_TIMEOUT;
 use test_support::{Nats, Service, TEMPLATE, await_eq, http_client};
@@ -235,7 +235,7 @@ async fn a_deploy_raises_the_streams_age_where_it_may_and_shows_each_other_diffe
         the_parcel_is_published(&jetstream).await;
 
         let cure = format!("nats stream edit PARCELS {flags}");
-        await_reason(&service, &cure).await;
+        await_admin(&service, "/health/status", |it| it.body.contains(&cure)).await;
         let log = stop_and_read_log(&service).await;
         assert_eq!(log.matches(&cure).count(), 1, "{log}");
         let expected = stream::Config {

@@ -13,7 +13,7 @@ pub const RULES: &str = "deploy/prometheus/rules.yml";
 outbox_core::metrics_table! {
     GATEWAY_CALLS: Counter "gateway_calls_total" ["call", "outcome"] "Requests to the payment gateway: charge, look_up or refund; outcome is done, declined, rejected or transient.";
     UNREFUNDED_CHARGES: Gauge "gateway_unrefunded_charges" [] "Charges without a paid order that need an operator: their refund has failed or is overdue, their outcome is unknown, or their event is a dead letter.";
-    WRONG_KEY: Gauge "gateway_wrong_key" [] "1 while the gateway refuses a key that has reached a running instance through its file.";
+    WRONG_KEY: Gauge "gateway_wrong_key" [] "1 while the key in the file of a running instance is refused or cannot be read.";
 }
 
 /// Every metric of the pair.

@@ -66,7 +66,7 @@ fn list_item(help: &str) -> Option<(&str, String)> {
     let (usage, rest) = help.split_once('\n')?;
     let flag = usage.split(' ').next()?;
     let text = rest.lines().next()?.trim().trim_end_matches('.');
-    let (variable, _) = rest.split_once("[env: ")?.1.split_once('=')?;
+    let (variable, _) = rest.split_once("[env: ")?.1.split_once(['=', ']'])?;
     let lines = || rest.lines().map(str::trim);
     let default = lines().filter(|line| line.starts_with("[default: "));
     let mut details = String::from_iter(default.map(|line| format!(" {line}")));
