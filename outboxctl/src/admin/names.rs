@@ -6,10 +6,12 @@
 
 use std::collections::BTreeSet;
 
+use sqlx::AssertSqlSafe;
 use uuid::Uuid;
 
 use super::action::actions_on;
 use super::error::OperatorError;
+use super::hooks::{AggregateTable, aggregate_tables};
 use super::operator::Operator;
 use crate::format::shell_word;
 
@@ -169,7 +171,9 @@ pub async fn ensure_aggregate(
     name: Option<&str>,
 ) -> Result<(), OperatorError> {
     match name {
-        Some(name) if !has_trace(operator, name, &[]).await? => {
+        Some(name)
+            if !has_trace(operator, name, &[]).await? && !has_row(operator, name).await? =>
+        {
             Err(OperatorError::Refused(format!(
                 "this database has no aggregate {name}, so nothing was changed. Check the name, and that \
              retention has left its events: outboxctl show {}",
@@ -219,6 +223,26 @@ async fn has_trace(operator: &Operator, aggregate: &str, events: &[Uuid]) -> sql
     // A replay records only what the operator has typed, which proves nothing.
     let actions = actions_on(operator, events, &[aggregate.to_owned()], &keys).await?;
     Ok(actions.iter().any(|action| action.command != "replay"))
+}
+
+/// Returns true if a table of the service has the aggregate, whose events retention may have deleted.
+async fn has_row(operator: &Operator, name: &str) -> sqlx::Result<bool> {
+    for AggregateTable {
+        table,
+        aggregate_type,
+        ..
+    } in aggregate_tables(&operator.db).await?
+    {
+        let key = name
+            .strip_prefix(&format!("{aggregate_type}/"))
+            .unwrap_or(name);
+        let query = format!("SELECT EXISTS (SELECT FROM {table} WHERE id::text = $1)");
+        let query = sqlx::query_scalar(AssertSqlSafe(query)).bind(key);
+        if query.fetch_one(&operator.db).await? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Removes the white space that comes with a pasted name, unless it is part of a stored key.

@@ -163,6 +163,12 @@ async fn a_repair_of_a_mistyped_aggregate_fails_and_records_nothing() {
     run(&ctl.db, consumed).await;
     let replay = ctl.run(&["replay", "--aggregate", "7", "--yes"]).await;
     replay.assert_err(1, "the database of its producer");
+    let has_outlived_its_events = "CREATE TABLE things AS SELECT 8 AS id;
+        CREATE FUNCTION outboxctl_aggregates()
+        RETURNS TABLE (table_name text, aggregate_type text, each_event_once boolean, unique_column text)
+        LANGUAGE sql AS $$ VALUES ('things', 'thing', false, NULL) $$";
+    run(&ctl.db, has_outlived_its_events).await;
+    ctl.json(&["replay", "--aggregate", "8", "--yes"]).await;
     assert_eq!(ctl.actions().await.len(), 1);
 }
 

@@ -225,6 +225,7 @@ async fn assert_exits_on_panic(task: &str, point: &str) {
     let mut pair = Pair::builder()
         .order_setting("CRASH_AT", &crash_at)
         .order_setting("SHUTDOWN_GRACE", "6s")
+        .order_setting("DATABASE_LOCK_TIMEOUT", "10s")
         .order_setting("RELAY_LEASE", "3s")
         .order_setting("RELAY_PUBLISH_TIMEOUT", "1s")
         .order_setting("CONSUMER_ACK_WAIT", "3s")

@@ -205,11 +205,12 @@ async fn every_metric_appears_with_its_labels_once_its_cause_happened() {
                     }
                 }
             }
-            // The tests `output`, `staging_copy` and `alerts` have the causes of these three.
+            // The tests `output`, `staging_copy`, `alerts` and `gateway_move` have the causes of these.
             let elsewhere = [
                 metrics::LOG_DROPPED,
                 outbox_core::telemetry::metric::SECOND_DATABASE,
                 crate::support::monitoring::UNREFUNDED_CHARGES,
+                crate::support::monitoring::WRONG_KEY,
             ];
             let caused = all_metrics()
                 .map(|metric| metric.name)

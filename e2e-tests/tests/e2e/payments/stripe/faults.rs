@@ -188,16 +188,16 @@ async fn webhooks_with_thousands_of_signatures_stop_no_payment() {
             .body(vec![b' '; bytes]);
         request.send().await.map(|response| response.status())
     };
-    assert_eq!(send(2_000, 64 * 1024 + 1).await.unwrap(), 413);
-    // The server may close the connection before the client has sent the whole megabyte.
+    assert_eq!(send(2_000, 1024 * 1024 + 1).await.unwrap(), 413);
+    // The server may close the connection before the client has sent all of this.
     assert!(
-        !send(2_000, 1_000_000)
+        !send(2_000, 16_000_000)
             .await
             .is_ok_and(|status| status != 413)
     );
 
     let flood = stream::iter(0..300).for_each_concurrent(4, async |_| {
-        assert_eq!(send(15_000, 64 * 1024).await.unwrap(), 400);
+        assert_eq!(send(15_000, 1024 * 1024).await.unwrap(), 400);
     });
     let order = async { pair.await_status(place(&pair, 100).await, "paid").await };
     let both = async { tokio::join!(flood, order) };
