@@ -170,18 +170,15 @@ pub async fn ensure_aggregate(
     operator: &Operator,
     name: Option<&str>,
 ) -> Result<(), OperatorError> {
-    match name {
-        Some(name)
-            if !has_trace(operator, name, &[]).await? && !has_row(operator, name).await? =>
-        {
-            Err(OperatorError::Refused(format!(
-                "this database has no aggregate {name}, so nothing was changed. Check the name, and that \
-             retention has left its events: outboxctl show {}",
-                shell_word(name)
-            )))
-        }
-        _ => Ok(()),
+    let Some(name) = name else { return Ok(()) };
+    if has_trace(operator, name, &[]).await? || has_row(operator, name).await? {
+        return Ok(());
     }
+    Err(OperatorError::Refused(format!(
+        "this database has no aggregate {name}, so nothing was changed. Check the name, and that \
+         retention has left its events: outboxctl show {}",
+        shell_word(name)
+    )))
 }
 
 /// Does the same for a repair of the outbox, which has nothing to do for an aggregate that the
