@@ -4,7 +4,7 @@ use e2e_tests::{Api, Pair, Service};
 use sqlx::PgPool;
 use test_support::processes::{await_log_line, await_metric, await_readiness};
 use test_support::rows::run;
-use test_support::{await_rows, eventually, http_client};
+use test_support::{await_count, await_rows, eventually, http_client};
 use uuid::Uuid;
 
 use super::Drill;
@@ -214,10 +214,6 @@ async fn a_replay_brings_back_the_messages_that_a_copy_has_taken() {
     orders_ctl(&pair)
         .json(&["replay", "--since", "1h", "--yes"])
         .await;
-    await_rows(
-        &pair.payments_db,
-        "SELECT count(*) FROM processed_events WHERE aggregate_type = 'note'",
-        &["1000"],
-    )
-    .await;
+    let processed = "SELECT count(*) FROM processed_events WHERE aggregate_type = 'note'";
+    await_count(&pair.payments_db, processed, 1_000).await;
 }

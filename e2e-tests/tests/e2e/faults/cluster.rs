@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use e2e_tests::Pair;
 use test_support::rows::count;
-use test_support::{Nats, await_rows};
+use test_support::{Nats, await_count, await_rows};
 
 use crate::support::cluster::await_current_replicas;
 use crate::support::load::{single_attempt_pair, under_load};
@@ -27,7 +27,7 @@ async fn orders_that_waited_for_payment_service_are_paid() {
     pair.payments[0].restart().await.unwrap();
 
     let paid = "SELECT count(*) FROM orders WHERE status = 'paid'";
-    await_rows(&pair.orders_db, paid, &["400"]).await;
+    await_count(&pair.orders_db, paid, 400).await;
     pair.assert_guarantees(&orders).await;
 }
 

@@ -9,7 +9,7 @@ use outbox_core::nats::OutboxStream;
 use reqwest::Url;
 use sqlx::PgPool;
 use test_support::things::{TestRelay, broker, drain, run, take_messages};
-use test_support::{Nats, await_rows, run_grants};
+use test_support::{Nats, await_count, await_rows, run_grants};
 
 use crate::support::WAIT_TIMEOUT;
 use crate::support::load::{Clients, await_more_paid_orders};
@@ -30,7 +30,7 @@ async fn a_changed_bit_in_a_payload_is_found_after_traffic_has_stopped() {
     await_rows(&pair.orders_db, published, &["300"]).await;
     pair.orders[0].kill().await.unwrap();
     pair.payments[0].restart().await.unwrap();
-    await_rows(&pair.payments_db, published, &["300"]).await;
+    await_count(&pair.payments_db, published, 300).await;
     operator.orders.ensure_no_loss().await.unwrap();
 
     let victim = orders.iter().nth(100).unwrap().to_string();

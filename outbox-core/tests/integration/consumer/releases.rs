@@ -10,8 +10,8 @@ use outbox_core::{
 use outboxctl::admin::{self, DryRun, Operator};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use test_support::await_rows;
 use test_support::things::{TestOutbox, begin, context, drain, run};
+use test_support::{await_count, await_rows};
 use uuid::Uuid;
 
 use crate::support::{Inbox, Running, Transactions};
@@ -125,11 +125,7 @@ async fn timeouts_that_only_the_new_release_knows_all_run() {
             inbox.runtime(|_| ()).await.with_timeouts(handlers),
         ));
     }
-    // One deadline for all of them would test the speed of the machine.
-    for count in (1_000..=5_000).step_by(1_000) {
-        let progress = format!("SELECT least(count(*), {count}) FROM effects");
-        await_rows(&inbox.db, &progress, &[&count.to_string()]).await;
-    }
+    await_count(&inbox.db, "SELECT count(*) FROM effects", 5_000).await;
     join_all(instances.into_iter().map(Running::stop)).await;
     await_rows(
         &inbox.db,

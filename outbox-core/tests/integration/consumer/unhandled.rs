@@ -9,8 +9,8 @@ use outbox_core::nats::WireMessage;
 use outbox_core::{Handlers, Outbox, Start, Subscription};
 use outboxctl::admin::{self, DryRun, Operator, OperatorError};
 use serde_json::json;
-use test_support::await_rows;
 use test_support::things::{TestOutbox, ThingHappened, drain, run};
+use test_support::{await_count, await_rows};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -350,6 +350,7 @@ async fn ten_thousand_waiting_events_cause_no_busy_polling() {
     for count in (1_000..=10_000).step_by(1_000) {
         run(&outbox.db, append).await;
         drain(&outbox.relay()).await;
+        await_count(&inbox.db, "SELECT count(*) FROM parked_events", count).await;
         await_rows(&inbox.db, PARKED, &[&format!("ready,{count}")]).await;
     }
     publish_known(&outbox, Uuid::now_v7(), 1).await;
